@@ -1,4 +1,4 @@
-//! The command line: all commands of `clusterctl` and their help.
+//! Defines the `clusterctl` command line: its subcommands and top-level help.
 
 pub(crate) mod complete;
 mod help;
@@ -21,31 +21,44 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl local up                          start a cluster on this machine
-  clusterctl apply -f redis.yaml --wait        run what a manifest describes
-  clusterctl get tasks                         list what runs, and on which node
+  # Start a cluster on this machine
+  clusterctl local up
+
+  # Deploy a manifest and wait until its tasks are ready
+  clusterctl apply -f redis.yaml --wait
+
+  # List tasks and the nodes they run on
+  clusterctl get tasks
+
+  # Live-migrate a task to another node
   clusterctl migrate redis-0 --to node-2 --wait
-                                               move a task while it runs
-  clusterctl logs -f redis-0                   follow the output of a task
-  clusterctl drain node-1                      move all tasks away from a node
-  clusterctl top nodes                         show the load; tasks migrate off a hot node by themselves
-  clusterctl why redis-0                       ask why a task is where it is
 
-Without --server and --socket, clusterctl uses the schedulers of the local cluster (in
-$DRAY_LOCAL_DIR, or /var/lib/dray/local if that isn't set), then the scheduler that runs on this
-machine as a service (/run/dray-scheduler/api.sock).
+  # Follow the logs of a task
+  clusterctl logs -f redis-0
 
-Exit codes: 0 success, 1 failure, 2 wrong usage.";
+  # Migrate all tasks off a node
+  clusterctl drain node-1
 
-/// Run containers on a cluster, and move them between its nodes while they run
+  # Show node load (tasks migrate off overloaded nodes automatically)
+  clusterctl top nodes
+
+  # Explain the placement of a task
+  clusterctl why redis-0
+
+Without --server or --socket, clusterctl connects to the local cluster in $DRAY_LOCAL_DIR (default
+/var/lib/dray/local), and falls back to the scheduler service on this machine
+(/run/dray-scheduler/api.sock).
+
+Exit codes: 0 success, 1 failure, 2 usage error.";
+
+/// Run containers on a Dray cluster and live-migrate them between nodes
 #[derive(Debug, Parser)]
 #[command(name = "clusterctl", version, after_help = EXAMPLES, subcommand_required = true)]
 #[command(arg_required_else_help = true, max_term_width = 100, infer_subcommands = false)]
 pub(crate) struct Cli {
-    /// Where the schedulers are.
+    /// Options for connecting to the schedulers.
     #[command(flatten)]
     pub(crate) connection: Connection,
-    /// The command.
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -58,102 +71,102 @@ impl Cli {
     }
 }
 
-/// All commands.
+/// The top-level subcommands of `clusterctl`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create or update workloads from manifests or Compose files
     Apply(apply::Args),
-    /// Show what applying manifests would change, or which files a task has changed
+    /// Diff manifests against the cluster, or list changes to a task's filesystem
     Diff(diff::Args),
-    /// Print the manifests that Compose files become
+    /// Convert Compose files to manifests
     Convert(convert::Args),
-    /// Print a manifest with every field, its default and its range
+    /// Print a reference manifest with every field, its default and its valid range
     Explain(explain::Args),
-    /// List objects of one kind: workloads, tasks, nodes and others
+    /// List workloads, tasks, nodes or other objects
     #[command(visible_alias = "ls")]
     Get(get::Args),
-    /// Show everything about an object, with its recent events
+    /// Show details and recent events of an object
     Describe(describe::Args),
-    /// Delete workloads, or other objects
+    /// Delete workloads or other objects
     #[command(visible_alias = "rm")]
     Delete(delete::Args),
-    /// Change a workload's manifest in an editor
+    /// Edit a workload's manifest in the default editor
     Edit(edit::Args),
-    /// Change a workload's number of replicas
+    /// Set the number of replicas of a workload
     Scale(scale::Args),
-    /// Replace the tasks of a workload by new ones, one after the other
+    /// Perform a rolling restart of a workload
     Restart(restart::Args),
-    /// Follow the update of a workload, hold it up, or go back to an earlier revision
+    /// Manage the rollout of a workload
     Rollout(rollout::Args),
-    /// Run one task of an image, and follow it as `docker run` does
+    /// Create and run a task from an image, like `docker run`
     Run(run::Args),
-    /// Print what a task has written to its output
+    /// Print the logs of a task
     Logs(logs::Args),
-    /// Run a command in a task's container
+    /// Execute a command in a running container
     Exec(exec::Args),
-    /// Connect this terminal to the program of a task
+    /// Attach local standard input, output and error to a running container
     Attach(attach::Args),
-    /// Copy files between this machine and a task
+    /// Copy files between a container and the local filesystem
     Cp(cp::Args),
-    /// Show what nodes and tasks use, or list the processes of a task
+    /// Display resource usage of nodes and tasks, or the processes of a task
     Top(top::Args),
-    /// Show what tasks use: CPU, memory, network, disk
+    /// Display the CPU, memory, network and disk usage of tasks
     Stats(stats::Args),
-    /// Freeze all processes of tasks
+    /// Pause all processes in one or more tasks
     Pause(pause::Args),
-    /// Let paused tasks run again
+    /// Unpause all processes in one or more tasks
     Unpause(pause::Args),
-    /// Wait until tasks have ended, and print their exit codes
+    /// Wait for tasks to exit, then print their exit codes
     Wait(wait::Args),
-    /// Make an image of what a task has written
+    /// Create a new image from a container's changes
     Commit(commit::Args),
-    /// Reach a port of a task or workload at a port of this machine
+    /// Forward local ports to a task or workload
     PortForward(port_forward::Args),
-    /// Reach all tasks and workloads by name, from a browser or any other program that knows SOCKS
+    /// Run a SOCKS proxy for reaching tasks and workloads by name
     Proxy(proxy::Args),
-    /// Move a running task to another node
+    /// Live-migrate running tasks to another node
     Migrate(migrate::Args),
-    /// Cancel a migration; the task stays on its node
+    /// Cancel a migration, leaving the task on its current node
     Cancel(migrate::CancelArgs),
-    /// Save running tasks to checkpoints, and restore them
+    /// Checkpoint and restore running tasks
     Checkpoint(checkpoint::Args),
-    /// Set and remove labels of a node
+    /// Update the labels on a node
     Label(label::Args),
-    /// Reserve a node for the workloads that tolerate its taints
+    /// Update the taints on a node
     Taint(taint::Args),
-    /// Let no new tasks onto a node
+    /// Mark a node as unschedulable
     Cordon(cordon::Args),
-    /// Let new tasks onto a node again
+    /// Mark a node as schedulable
     Uncordon(cordon::UncordonArgs),
-    /// Move all tasks away from a node, and let no new ones onto it
+    /// Cordon a node and migrate all its tasks to other nodes
     Drain(drain::Args),
-    /// Start the migrations that the balancer recommends, or show them
+    /// Start or preview the migrations that the balancer recommends
     Rebalance(rebalance::Args),
-    /// Show or change how tasks migrate by themselves to balance load
+    /// Show or change the settings for automatic load balancing
     Balancer(balancer::Args),
-    /// Explain why a task is where it is, or what the balancer makes of a node
+    /// Explain a task's placement, or the balancer's assessment of a node
     Why(why::Args),
-    /// Pull, build, push, list and delete images
+    /// Manage images
     Image(image::Args),
-    /// Log in to registries, and say how nodes reach them
+    /// Manage registry credentials and connection settings
     Registry(registry::Args),
-    /// Back volumes up, restore them, and give tasks other ones
+    /// Back up, restore and manage volumes
     Volume(volume::Args),
-    /// Store passwords and keys for containers, encrypted
+    /// Manage secrets (encrypted passwords and keys)
     Secret(secret::Args),
-    /// Store settings and small files for containers
+    /// Manage configs (settings and small files)
     Config(secret::Args),
-    /// Show the status of the cluster, or make certificates for a new one
+    /// Show cluster status, bootstrap a cluster, and issue certificates
     Cluster(cluster::Args),
     /// Save connections to clusters under names, and switch between them
     Context(context::Args),
-    /// Collect information about the cluster for somebody who helps you
+    /// Collect diagnostic information for troubleshooting
     Debug(debug::Args),
-    /// Run a whole cluster on this machine
+    /// Manage a local cluster on this machine
     Local(local::Args),
-    /// Print a completion script for a shell
+    /// Generate a shell completion script
     Completion(completion::Args),
-    /// Print the versions of clusterctl and of the cluster
+    /// Print the client and server versions
     Version(version::Args),
 }
 
@@ -293,7 +306,7 @@ mod tests {
         "drain node-1 --no-wait",
         "drain node-1 --connections 5m",
         "rebalance",
-        "rebalance --moves 3 --dry-run -o json",
+        "rebalance --max-migrations 3 --dry-run -o json",
         "balancer --mode consolidate --eagerness 2 --quiet-hours none",
         "why node node-1 -o json",
         "top tasks web",
@@ -340,7 +353,7 @@ mod tests {
         }
     }
 
-    /// Clap would give such an argument's value to the global flag, too.
+    /// If an argument shared an id with a global flag, clap would assign its value to both.
     #[test]
     fn no_argument_has_the_id_of_a_global_flag() {
         let top = Cli::command();
@@ -390,7 +403,7 @@ mod tests {
             "migrate redis-0 --downtime-budget 0s",
             "migrate redis-0 --copy-timeout 500us",
             "drain node-1 --wait --no-wait",
-            "rebalance --moves 0",
+            "rebalance --max-migrations 0",
             "checkpoint",
             "checkpoint create",
             "checkpoint export",

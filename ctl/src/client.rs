@@ -1,8 +1,7 @@
-//! Sends requests to the schedulers.
+//! The API client, with failover between schedulers.
 //!
-//! Every scheduler serves the API. If one can't be reached or knows no leader, the
-//! client sends the same request to the next one. Writes have a request id, so a
-//! write that did arrive the first time isn't done twice.
+//! Every scheduler serves the API. If one is unreachable or has no leader, the client retries the request on
+//! the next one. Writes carry a request ID, so a retried write is applied at most once.
 
 use crate::connection::{Connection, Endpoints};
 use crate::error::CallError;
@@ -14,41 +13,41 @@ use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
-/// How long a request may take without `--timeout`.
+/// Request timeout if `--timeout` isn't given.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a scheduler may take to answer before the next one is asked.
+/// How long to wait for one scheduler before trying the next.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(10);
-/// The longest answer that is accepted: the list of all objects in a large cluster.
+/// Maximum response size, large enough to list all objects of a large cluster.
 pub(crate) const ANSWER_BYTES: usize = 512 << 20;
-/// How long the client waits between two rounds through all schedulers.
+/// Delay between retry rounds over all schedulers.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// The schedulers of one cluster.
+/// An API client for the schedulers of one cluster.
 pub(crate) struct Client {
     places: Vec<Place>,
-    /// The index of the scheduler that answered last. The next request goes to it first.
+    /// Index of the scheduler that responded last, which the next request tries first.
     current: Cell<usize>,
     timeout: Option<Duration>,
 }
 
-/// One scheduler.
+/// A lazily connected gRPC channel to one scheduler.
 #[derive(Clone)]
 struct Place {
     name: String,
     channel: Channel,
 }
 
-/// How long to wait for schedulers that can't be reached.
+/// How long to keep retrying when no scheduler is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// Give up after two rounds: there may be no scheduler at all.
+    /// Fail after two rounds, because there may be no scheduler at all.
     Short,
-    /// Try until the time is up: a scheduler has answered a moment ago.
+    /// Retry until the timeout expires. Used when a scheduler responded recently.
     Long,
 }
 
 impl Client {
-    /// Prepares the connections. The first request makes them.
+    /// Creates a client. Connections are established lazily, by the first request.
     pub(crate) fn new(connection: &Connection) -> anyhow::Result<Client> {
         let places = match connection.endpoints()? {
             Endpoints::Sockets(paths) => paths.iter().map(|path| socket(path)).collect::<Result<_, _>>()?,
@@ -60,18 +59,18 @@ impl Client {
         Ok(Client { places, current: Cell::new(0), timeout: connection.timeout })
     }
 
-    /// How long the user wants to wait for a result, if limited.
+    /// Returns the value of `--timeout`, if given.
     pub(crate) fn wait_limit(&self) -> Option<Duration> {
         self.timeout
     }
 
-    /// Whether a status means that another scheduler may do better.
+    /// Whether a request that failed with `status` may succeed on another scheduler.
     pub(crate) fn may_try_again(status: &Status) -> bool {
         Trouble::of(status).is_some()
     }
 
-    /// Sends a request until a scheduler answers. `request` is called once per
-    /// attempt and must send the same each time.
+    /// Sends a request, failing over until a scheduler responds. `request` is called once per attempt and
+    /// must send the same request each time.
     pub(crate) async fn call<T, F>(&self, request: impl Fn(Channel) -> F) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -79,8 +78,8 @@ impl Client {
         self.call_with(Patience::Short, Some(ATTEMPT), request).await
     }
 
-    /// Sends a request once to every scheduler. Returns the answers that come within `limit`, each with a client of that
-    /// scheduler alone.
+    /// Sends a request to every scheduler concurrently. Returns the responses that arrive within `limit`,
+    /// each with a client pinned to the scheduler that sent it.
     pub(crate) async fn call_each<T, F>(
         &self,
         limit: Duration,
@@ -97,8 +96,8 @@ impl Client {
         futures::future::join_all(answers).await.into_iter().flatten().collect()
     }
 
-    /// Sends a request as [`Client::call`] does. The caller chooses how long to wait for schedulers
-    /// that can't be reached, and how long one attempt may take (`None`: as long as the user wants).
+    /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If `attempt` is `None`,
+    /// an attempt is limited only by `--timeout`.
     pub(crate) async fn call_with<T, F>(
         &self,
         patience: Patience,
@@ -133,17 +132,17 @@ impl Client {
     }
 }
 
-/// A channel to a scheduler's Unix socket.
+/// Creates a channel to a scheduler's Unix socket.
 fn socket(path: &std::path::Path) -> anyhow::Result<Place> {
     let path = std::path::absolute(path)?;
     let endpoint = Endpoint::from_shared(format!("unix://{}", path.display()))?;
     Ok(Place { name: path.display().to_string(), channel: endpoint.connect_lazy() })
 }
 
-/// A channel to a scheduler's address.
+/// Creates a TLS channel to a scheduler at `HOST:PORT`.
 fn tcp(credentials: &Credentials, server: &str) -> anyhow::Result<Place> {
     let malformed =
-        || anyhow::anyhow!("{server:?} is not an address: write HOST:PORT, for instance 10.0.0.5:7000");
+        || anyhow::anyhow!("invalid server address {server:?}: must be HOST:PORT, e.g. 10.0.0.5:7000");
     let (host, port) = server.rsplit_once(':').ok_or_else(malformed)?;
     if host.is_empty() || port.parse::<u16>().is_err() {
         return Err(malformed());
@@ -160,23 +159,23 @@ async fn limited<T>(
         None => request.await,
         Some(limit) => tokio::time::timeout(limit, request)
             .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))),
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))),
     }
 }
 
-/// Why another scheduler is asked.
+/// Why a request is retried on another scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trouble {
     /// The connection failed.
     Unreachable,
-    /// The scheduler can't serve now, because it knows no leader or hasn't answered in time.
+    /// The scheduler is temporarily unavailable: it has no leader, or the request timed out.
     NotNow,
-    /// The scheduler answers that it can't reach somebody else, for instance a node.
+    /// The scheduler responded that it can't reach an upstream peer, such as a node.
     Behind,
 }
 
 impl Trouble {
-    /// Why another scheduler is asked after this status; `None` if the status is the cluster's answer.
+    /// Classifies a status. Returns `None` if it is the cluster's final response and must not be retried.
     fn of(status: &Status) -> Option<Trouble> {
         match status.code() {
             Code::Unavailable if root_cause(status).is_some() => Some(Trouble::Unreachable),
@@ -204,14 +203,14 @@ impl Trouble {
     }
 }
 
-/// One pass through all schedulers.
+/// One retry pass over all schedulers.
 #[derive(Default)]
 struct Round {
     number: u32,
     tried: Vec<Tried>,
 }
 
-/// One attempt that failed.
+/// A failed attempt on one scheduler.
 struct Tried {
     place: String,
     trouble: Trouble,
@@ -219,13 +218,14 @@ struct Tried {
 }
 
 impl Round {
-    /// Whether another round makes no sense.
+    /// Whether to stop retrying after this round.
     fn is_last(&self, patience: Patience) -> bool {
         let temporary = self.tried.iter().any(|tried| tried.trouble == Trouble::NotNow);
         patience == Patience::Short && !temporary && self.number > 0
     }
 
-    /// The error to report: the answer of a scheduler, or else that no scheduler has answered.
+    /// Returns the error to report: a scheduler's error response if there was one, otherwise that none
+    /// responded.
     fn error(self) -> CallError {
         let why = |tried: &Tried| root_cause(&tried.status).unwrap_or_else(|| tried.status.message().into());
         let places = self.tried.iter().map(|tried| (tried.place.clone(), why(tried))).collect();

@@ -1,5 +1,5 @@
-//! The commands, one file for each. A command reads its arguments, sends requests to
-//! the cluster, and prints the answers by `output`.
+//! The `clusterctl` subcommands, one module each. A subcommand reads its arguments, sends requests to the
+//! cluster, and prints the responses through `output`.
 
 pub(crate) mod apply;
 pub(crate) mod attach;
@@ -52,26 +52,27 @@ use dray_linux::clock::unix_ms;
 /// The exit code after Ctrl-C, as shells have it.
 const INTERRUPTED: u8 = 130;
 
-/// Makes an id for a write, so that the schedulers do it once even if it is sent again.
+/// Generates an idempotency key, so that the schedulers apply a retried write only once.
 fn request_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-/// Shows results in this format, with ages as of now.
+/// Returns the output style for `format`, with ages relative to the current time.
 fn style(format: Format) -> Style {
     Style { format, headers: true, now_ms: unix_ms() }
 }
 
-/// What is added to the messages of `--dry-run`.
+/// Returns the suffix that marks `--dry-run` output.
 fn dry_suffix(dry_run: bool) -> &'static str {
     if dry_run { " (dry run)" } else { "" }
 }
 
-/// The names of workloads on a command line. `done` is for the error message: "scaled".
+/// Parses workload names from command-line arguments. `done` is the past participle for the error message,
+/// such as "scaled".
 fn workloads(words: &[String], done: &str) -> anyhow::Result<Vec<String>> {
     let Target { kind, names } = Target::parse_of(Kind::Workload, words)?;
     if kind != Kind::Workload {
-        return Err(Usage(format!("only workloads can be {done}, not a {}", kind.word())).into());
+        return Err(Usage(format!("only workloads can be {done}, not objects of kind {}", kind.word())).into());
     }
     Ok(names)
 }

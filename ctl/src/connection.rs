@@ -1,5 +1,5 @@
-//! Decides which schedulers to connect to, and with which certificate: by the flags,
-//! the environment, and the sockets that are on this machine.
+//! Resolves which schedulers to connect to, and with which certificates, from flags, environment variables
+//! and local sockets.
 
 use clap::Args;
 use dray_local::{DEFAULT_DIR, sockets};
@@ -10,32 +10,32 @@ use std::time::Duration;
 /// The socket of a scheduler that runs as a system service.
 const SYSTEM_SOCKET: &str = "/run/dray-scheduler/api.sock";
 
-/// The flags about the connection, which every command has.
+/// Global flags that select the cluster and the client certificate.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connection {
     /// Name of the context to use, instead of the current one (see `clusterctl context`) [env: DRAY_CONTEXT]
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub(crate) context: Option<String>,
-    /// Address of a scheduler; may be given several times [env: DRAY_SERVER, separated by commas]
+    /// Scheduler address; can be repeated [env: DRAY_SERVER, comma-separated]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub(crate) server: Vec<String>,
-    /// Unix socket of a scheduler on this machine [env: DRAY_SOCKET]
+    /// Path to the Unix socket of a local scheduler [env: DRAY_SOCKET]
     #[arg(long, global = true, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
-    /// Directory with your ca.pem, cert.pem and key.pem [env: DRAY_CERT_DIR]
+    /// Directory containing ca.pem, cert.pem and key.pem [env: DRAY_CONTEXT]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) cert_dir: Option<PathBuf>,
-    /// Certificate of the cluster's authority, instead of ca.pem
+    /// Path to the cluster's CA certificate (overrides ca.pem)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// Your certificate, instead of cert.pem
+    /// Path to the client certificate (overrides cert.pem)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// Key of your certificate, instead of key.pem
+    /// Path to the client key (overrides key.pem)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// How long the command may take, for instance 10s or 2m. If not given: 30s for each request, no limit for waiting
+    /// Time limit for the command, e.g. 10s or 2m (default: 30s per request, no limit when waiting)
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Option<Duration>,
 }
@@ -43,40 +43,39 @@ pub(crate) struct Connection {
 /// The schedulers to connect to, in the order in which they are tried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Endpoints {
-    /// Sockets of schedulers on this machine.
+    /// Unix sockets of schedulers on this machine.
     Sockets(Vec<PathBuf>),
-    /// Addresses of schedulers, and the certificates for connecting to them.
+    /// TCP addresses of schedulers, and the TLS certificates to connect with.
     Servers {
         /// The address of each scheduler, as `HOST:PORT`.
         servers: Vec<String>,
-        /// The files with the certificates.
         files: tls::Files,
     },
 }
 
-/// Why there is no scheduler to connect to.
+/// An error in resolving which schedulers to connect to.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EndpointsError {
     /// `--server` was given without certificates.
     #[error(
-        "--server needs certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
+        "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key"
     )]
     NoCertificates,
-    /// Certificates were named, but a socket would be used, where they count for nothing.
-    #[error("--cert-dir, --ca, --cert and --key need --server HOST:PORT: a Unix socket takes no certificate")]
+    /// Certificates were given, but the connection would use a Unix socket, which ignores them.
+    #[error("--cert-dir, --ca, --cert and --key require --server HOST:PORT: Unix sockets do not use certificates")]
     UnusedCertificates,
-    /// No scheduler was named, and none was found on this machine.
+    /// No scheduler was specified, and none was found on this machine.
     #[error(
-        "no cluster found: there is no local cluster in {local}, and no scheduler at {SYSTEM_SOCKET}\n\
-         start a local cluster with `clusterctl local up`, or name a scheduler with --server HOST:PORT or --socket PATH"
+        "no cluster found: no local cluster in {local} and no scheduler at {SYSTEM_SOCKET}\n\
+        start a local cluster with `clusterctl local up`, or specify a scheduler with --server HOST:PORT or --socket PATH"
     )]
     NoCluster {
-        /// The directory in which a local cluster was looked for.
+        /// The directory that was searched for a local cluster.
         local: String,
     },
 }
 
-/// What the choice of schedulers depends on besides the flags.
+/// Access to environment variables and the file system, injectable for tests.
 pub(crate) struct Surroundings<'a> {
     /// Reads an environment variable.
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
@@ -87,7 +86,7 @@ pub(crate) struct Surroundings<'a> {
 }
 
 impl Connection {
-    /// Decides which schedulers to connect to: by the flags, else by the environment, else by the sockets on this machine.
+    /// Resolves the schedulers to connect to from flags, then environment variables, then local sockets.
     pub(crate) fn endpoints(&self) -> Result<Endpoints, EndpointsError> {
         self.endpoints_in(&Surroundings {
             variable: &variable,
@@ -96,8 +95,8 @@ impl Connection {
         })
     }
 
-    /// The directory of the local cluster that the user means, even if none runs there; `None` if the user means another
-    /// cluster.
+    /// Returns the directory of the targeted local cluster, whether or not it is running, or `None` if
+    /// another cluster is targeted.
     pub(crate) fn local_dir(&self) -> Option<PathBuf> {
         self.local_dir_in(&variable)
     }
@@ -148,7 +147,8 @@ impl Connection {
         Ok(Endpoints::Sockets(sockets))
     }
 
-    /// Adds the certificates: each by its flag, else from the context, else from the local cluster.
+    /// Resolves each certificate file for `servers` from its flag, then the context directory, then the local
+    /// cluster's admin directory.
     fn with_certificates(
         &self,
         servers: Vec<String>,
@@ -171,7 +171,7 @@ impl Connection {
     }
 }
 
-/// Reads an environment variable. An empty variable counts as not set.
+/// Reads an environment variable, treating an empty value as unset.
 pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
@@ -214,7 +214,7 @@ mod tests {
                 &none,
                 vec![],
                 vec![],
-                "no cluster found: there is no local cluster in /var/lib/dray/local, and no scheduler at /run/dray-scheduler/api.sock",
+                "no cluster found: no local cluster in /var/lib/dray/local and no scheduler at /run/dray-scheduler/api.sock",
             ),
             (
                 &none,
@@ -235,7 +235,7 @@ mod tests {
                 &server,
                 vec![("DRAY_SOCKET", "/e")],
                 vec![],
-                "--server needs certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key",
+                "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key",
             ),
             (&context, vec![("DRAY_CERT_DIR", "/x")], vec![], r#"["a:1"] /c/key.pem"#),
             (&key, vec![], vec![], r#"["a:1"] /k"#),
@@ -244,7 +244,7 @@ mod tests {
             assert_eq!(decide(flags, &variables, &there), expected);
         }
         let only_context = Connection { server: Vec::new(), ..context };
-        assert!(decide(&only_context, &[at], &local).contains("need --server"));
+        assert!(decide(&only_context, &[at], &local).contains("require --server"));
         assert_eq!(decide(&only_context, &[("DRAY_SERVER", "a:1")], &[]), r#"["a:1"] /c/key.pem"#);
     }
 

@@ -1,30 +1,30 @@
-//! The errors of requests to the cluster, in words for people.
+//! Errors of API requests, formatted for users.
 
 use dray_proto::status::details;
 use std::fmt;
 use tonic::{Code, Status};
 
-/// Why a request failed.
+/// The error of a failed API request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// No scheduler answered.
+    /// No scheduler responded.
     #[error(
-        "no scheduler answers; tried:{}\n\
-         if they run, they may have lost their majority: `clusterctl cluster status` shows that\n\
-         check that the cluster runs (`clusterctl local status`), or name another scheduler with --server HOST:PORT or --socket PATH",
+        "unable to connect to any scheduler; tried:{}\n\
+        if the schedulers are running, they may have lost quorum: see `clusterctl cluster status`\n\
+        check that the cluster is running (`clusterctl local status`), or specify another scheduler with --server HOST:PORT or --socket PATH",
         .tried.iter().map(|(place, trouble)| format!("\n  {place}: {trouble}")).collect::<String>()
     )]
     NoAnswer {
-        /// Each scheduler, and why it didn't answer.
+        /// The address of each scheduler tried, and its error.
         tried: Vec<(String, String)>,
     },
-    /// The cluster refused.
+    /// The cluster rejected the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
 
 impl CallError {
-    /// The code of the cluster's answer, if it gave one.
+    /// Returns the gRPC code of the cluster's response, if there was one.
     pub(crate) fn code(&self) -> Option<Code> {
         match self {
             CallError::NoAnswer { .. } => None,
@@ -33,7 +33,7 @@ impl CallError {
     }
 }
 
-/// A status from the cluster, shown as text for people.
+/// A gRPC error status from the cluster, displayed as a user-facing message.
 #[derive(Debug)]
 pub(crate) struct Refusal(pub(crate) Box<Status>);
 
@@ -53,7 +53,7 @@ impl fmt::Display for Refusal {
             [] => write!(f, "{} ({reason})", self.0.message())?,
             [only] => write!(f, "{}: {} ({reason})", only.field, only.problem)?,
             several => {
-                write!(f, "the request can't be used ({reason}):")?;
+                write!(f, "the request is invalid ({reason}):")?;
                 for violation in several {
                     write!(f, "\n  {}: {}", violation.field, violation.problem)?;
                 }
@@ -63,7 +63,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// A code's name as the protocol spells it.
+/// Returns the name of a gRPC status code.
 fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "Ok",
@@ -86,14 +86,14 @@ fn code_name(code: Code) -> &'static str {
     }
 }
 
-/// What the user can do about a refusal, where that isn't obvious.
+/// Returns a hint for status codes whose remedy isn't obvious.
 fn hint(code: Code) -> Option<&'static str> {
     match code {
         Code::Unauthenticated => Some(
-            "hint: use the certificate of a user that this cluster's authority has signed (--cert-dir, or --cert and --key)",
+            "hint: use a user certificate signed by this cluster's CA (--cert-dir, or --cert and --key)",
         ),
         Code::Unimplemented => Some(
-            "hint: the scheduler is older than this clusterctl and doesn't know this request; see `clusterctl version`",
+            "hint: the scheduler is older than clusterctl and does not support this request; see `clusterctl version`",
         ),
         Code::Ok
         | Code::Cancelled
@@ -113,7 +113,7 @@ fn hint(code: Code) -> Option<&'static str> {
     }
 }
 
-/// The command line makes no sense. `clusterctl` exits with 2.
+/// A command-line usage error. `clusterctl` exits with code 2.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Usage(pub(crate) String);
@@ -136,7 +136,7 @@ mod tests {
             ),
             (Status::new(Code::Aborted, "changed"), "changed (Aborted)"),
             (Invalid::field("task", "is bad").into(), "task: is bad (Invalid)"),
-            (two.into(), "the request can't be used (Invalid):\n  a: is bad\n  b[0]: is bad"),
+            (two.into(), "the request is invalid (Invalid):\n  a: is bad\n  b[0]: is bad"),
         ] {
             assert_eq!(CallError::from(Refusal::from(status)).to_string(), text);
         }

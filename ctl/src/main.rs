@@ -30,10 +30,10 @@ fn main() -> ExitCode {
     let mut out = output::Out::standard();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
-        Err(cause) => return out.failure(&anyhow::Error::new(cause).context("start the async runtime")),
+        Err(cause) => return out.failure(&anyhow::Error::new(cause).context("failed to start the async runtime")),
     };
     let result = runtime.block_on(cli::run(cli, &mut out));
-    // A thread that reads the terminal can't be stopped, and must not delay the exit.
+    // A thread blocked on reading the terminal can't be stopped, so don't wait for it.
     runtime.shutdown_background();
     result.unwrap_or_else(|error| out.failure(&error))
 }

@@ -1,10 +1,10 @@
 //! Reads manifests: YAML or JSON, from files, directories or standard input.
 //!
-//! All manifests are read and checked before anything is sent to the cluster. All
-//! problems are reported together, each with its file, line, column and field.
+//! All manifests are parsed and validated before anything is sent to the cluster. All problems are reported
+//! together, each with its file, line, column and field.
 //!
 //! ```text
-//! source (bytes, limits) -> index (where each field is) -> parse (types) -> check (meaning)
+//! source (bytes, size limit) -> index (field positions) -> parse (types) -> validate (semantics)
 //! ```
 
 mod compose;
@@ -34,36 +34,35 @@ use source::Source;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One checked document, and where its fields are.
+/// A parsed workload manifest, with the source position of each field.
 #[derive(Debug, Clone)]
 pub(crate) struct Document {
-    /// The manifest.
     pub(crate) manifest: Manifest,
-    /// Which version it was made from, if it was read from the cluster.
+    /// The stored version that the manifest is based on, if it came from `get -o yaml`.
     pub(crate) status: Status,
     source: Arc<Source>,
     index: Index,
 }
 
 impl Document {
-    /// Describes a problem with a field. If the field isn't in the document, the problem is shown at its parent.
+    /// Builds a problem that points at `field`, or at its nearest parent if the document omits the field.
     pub(crate) fn problem(&self, field: &str, problem: &str) -> Problem {
         Problem::at(&self.source, self.index.place(field), field, problem)
     }
 }
 
-/// All documents of a command.
+/// All documents passed to one command with `-f`.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
-    /// The workloads, in the order of their documents.
+    /// Workloads, in document order.
     pub(crate) workloads: Vec<Document>,
-    /// The secrets and configurations.
+    /// Secrets and configs.
     pub(crate) secrets: Vec<SecretDocument>,
-    /// The Compose project from which documents were made.
+    /// The Compose project that documents were generated from, if any.
     pub(crate) project: Option<dray_compose::Project>,
 }
 
-/// Reads and checks all manifests and Compose files that `-f` names.
+/// Reads and validates all manifests and Compose files passed with `-f`.
 pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests, Problems> {
     let (sources, mut problems) = source::read(files);
     let mut all = Manifests::default();
@@ -76,13 +75,13 @@ pub(crate) fn load(files: &[String], compose: &ComposeArgs) -> Result<Manifests,
     problems.extend(duplicates(&all.workloads));
     if all.workloads.is_empty() && all.secrets.is_empty() && problems.is_empty() {
         let names: Vec<&str> = files.iter().map(|name| source::shown(name)).collect();
-        problems.push(Problem::of(&names.join(", "), "holds no document; nothing to do"));
+        problems.push(Problem::of(&names.join(", "), "no manifests found; nothing to do"));
     }
     if problems.is_empty() { Ok(all) } else { Err(Problems(problems)) }
 }
 
 impl Manifests {
-    /// Adds the documents of a file, and returns what is wrong with them.
+    /// Adds the documents of a file and returns their problems.
     fn add(&mut self, source: &Arc<Source>) -> Vec<Problem> {
         let mut problems = Vec::new();
         for document in parse::documents(source).unwrap_or_else(|problem| vec![Err(vec![problem])]) {
@@ -92,7 +91,7 @@ impl Manifests {
                     self.workloads.push(*document);
                 }
                 Ok(Parsed::Secret(secret)) if self.secrets.iter().any(|other| other.id == secret.id) => {
-                    problems.push(Problem::of(&source.name, &format!("{} was described already", secret.id)));
+                    problems.push(Problem::of(&source.name, &format!("{} is already defined", secret.id)));
                 }
                 Ok(Parsed::Secret(secret)) => self.secrets.push(secret),
                 Err(found) => problems.extend(found),
@@ -102,18 +101,18 @@ impl Manifests {
     }
 }
 
-/// Checks the meaning of a document.
+/// Validates the API version, metadata and spec of a parsed workload.
 fn check(document: &Document) -> Vec<Problem> {
     let manifest = &document.manifest;
     let version = (manifest.api_version != API_VERSION)
-        .then(|| document.problem("apiVersion", &format!("{:?}: write {API_VERSION}", manifest.api_version)));
+        .then(|| document.problem("apiVersion", &format!("unsupported version {:?}: must be {API_VERSION}", manifest.api_version)));
     let mut found = violations(&manifest.metadata.name, &manifest.metadata.labels, &manifest.spec.0);
     found.extend(schedule_violations(&manifest.spec.0));
     let found = found.iter().map(|violation| document.problem(&violation.field, &violation.problem));
     version.into_iter().chain(found).collect()
 }
 
-/// Finds documents with the name of an earlier one.
+/// Reports each workload that reuses the name of an earlier one.
 fn duplicates(documents: &[Document]) -> Vec<Problem> {
     let mut seen = BTreeMap::new();
     let mut problems = Vec::new();
@@ -121,7 +120,7 @@ fn duplicates(documents: &[Document]) -> Vec<Problem> {
         let place = document.index.place("metadata.name");
         let at = format!("{}:{}", document.source.name, place.line);
         if let Some(first) = seen.get(&document.manifest.metadata.name) {
-            let problem = format!("{:?} was described already at {first}", document.manifest.metadata.name);
+            let problem = format!("{:?} is already defined at {first}", document.manifest.metadata.name);
             problems.push(document.problem("metadata.name", &problem));
         } else {
             seen.insert(document.manifest.metadata.name.clone(), at);

@@ -1,11 +1,11 @@
-//! The kinds of objects that a cluster has, each in a file of its own.
+//! The API object kinds, one per file.
 //!
-//! To add a kind, write a file that implements [`ApiObject`] for the API's message, and add the message's name to the
-//! list below. If the API has a client for this kind, `requests!` writes the methods that use it. Everything that works
-//! with any kind (`get`, `describe`, `delete`, `-o json`, the debug bundle) goes by what that file says.
+//! To add a kind, implement [`ApiObject`] for its API message in a new file, and add the message to `kinds!`
+//! below. If the kind has its own gRPC client, `requests!` generates the request methods. All generic
+//! commands (`get`, `describe`, `delete`, `-o json`, the debug bundle) are driven by that implementation.
 
-/// Implements [`ApiObject::list`], `get`, `watch` and `received` for a kind of object that has a client of its own. `$all`
-/// is the field that contains the objects in the answer to `list`.
+/// Implements [`ApiObject::list`], `get`, `watch` and `received` for a kind that has its own gRPC client.
+/// `$all` is the field of the list response that holds the objects.
 macro_rules! requests {
     ($kind:ident, $client:ident, $all:ident) => {
         async fn list(channel: super::Channel, request: super::ListRequest) -> super::Answer<Vec<Self>> {
@@ -56,81 +56,83 @@ use std::pin::Pin;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-/// The type of each kind of object. The API has one message for secrets and configurations, so these two are wrapped.
+/// The Rust type of each object kind. The API has one message for both secrets and configs, so those two are
+/// newtypes.
 mod wire {
     pub(super) use super::secret::{Config, Secret};
     pub(super) use dray_proto::v1::*;
 }
 
-/// The answer of a scheduler.
+/// The result of a gRPC call to a scheduler.
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
 
-/// A request that only some kinds of objects have.
+/// An RPC that only some object kinds support.
 type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = Answer<A>>>>;
 
-/// Opens a stream of changes of one kind of object.
+/// Opens a watch stream for one object kind.
 pub(crate) type Watch = Call<WatchRequest, Streaming<WatchResponse>>;
 
-/// What commands need to know about a kind of object.
+/// Static metadata about an object kind, used by the generic commands.
 pub(crate) struct Facts {
     /// The kind's names: singular, plural and short.
     pub(crate) names: [&'static str; 3],
-    /// The titles of the columns of a table.
+    /// Table column headers.
     pub(crate) columns: &'static [&'static str],
-    /// The titles of the further columns of a wide table.
+    /// Additional column headers for `-o wide`.
     pub(crate) wide_columns: &'static [&'static str],
-    /// The kinds of objects that can be part of an object of this kind. `describe` lists them below it, in this order.
+    /// The kinds of related objects that `describe` lists below an object of this kind, in order.
     pub(crate) parts: &'static [Kind],
-    /// How many objects of this kind `describe` lists below another object. It chooses the latest.
+    /// Maximum number of objects of this kind that `describe` lists below another object. The most recent are
+    /// shown.
     pub(crate) latest: usize,
-    /// Deletes an object and answers with its name; `None` if users can't delete objects of this kind.
+    /// Deletes an object and returns its name. `None` if users can't delete objects of this kind.
     pub(crate) delete: Option<Call<Deletion, String>>,
 }
 
 /// A request to delete an object.
 #[derive(Debug, Clone)]
 pub(crate) struct Deletion {
-    /// The object's name.
     pub(crate) name: String,
-    /// Delete a node even if it isn't lost, or if tasks wait for it.
+    /// Delete a node even if it isn't lost, or tasks are waiting for it.
     pub(crate) force: bool,
-    /// Delete a workload's volumes, too.
+    /// Also delete a workload's volumes.
     pub(crate) volumes: bool,
-    /// The id of this write, so that the schedulers do it once even if it is sent again.
+    /// Idempotency key, so that a retried request is applied only once.
     pub(crate) request_id: String,
-    /// Check everything, change nothing.
+    /// Validate the request without applying it (dry run).
     pub(crate) validate_only: bool,
 }
 
-/// The cells of an object's row, and the further cells of a wide table. An empty cell is shown as `-`.
+/// An object's table row: the default cells and the additional `-o wide` cells. An empty cell is shown as
+/// `-`.
 pub(crate) type Cells = (Vec<String>, Vec<String>);
 
-/// How much an object matters to somebody who looks for a problem. The first matters most.
+/// How relevant an object is for troubleshooting, most relevant first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Interest {
-    /// The object has failed, or fails again and again.
+    /// The object has failed or keeps failing.
     Failed,
-    /// The object is changing.
+    /// The object is in a transitional state.
     UnderWay,
-    /// The object is a task that runs.
+    /// The object is a running task.
     Runs,
-    /// The object is as it should be, and doesn't change.
+    /// The object is in its desired state.
     Settled,
 }
 
-/// Everything that is special about a kind of object.
+/// The kind-specific behavior of an API object: how it is fetched and displayed.
 pub(crate) trait ApiObject {
-    /// The facts about this kind.
+    /// Returns the static metadata of this kind.
     fn facts() -> Facts
     where
         Self: Sized;
 
-    /// Asks for all objects of this kind that a selector chooses.
+    /// Lists the objects of this kind that match the request's selector.
     async fn list(channel: Channel, request: ListRequest) -> Answer<Vec<Self>>
     where
         Self: Sized;
 
-    /// Asks for the object with a name.
+    /// Fetches an object by name.
     async fn get(channel: Channel, request: GetRequest) -> Answer<Self>
     where
         Self: Sized,
@@ -138,11 +140,11 @@ pub(crate) trait ApiObject {
         let all = Self::list(channel, ListRequest::default()).await?.into_inner();
         let found = all.into_iter().find(|object| object.name() == request.name);
         let missing =
-            || Status::not_found(format!("there is no {} {}", Self::facts().names[0], request.name));
+            || Status::not_found(format!("{} {} not found", Self::facts().names[0], request.name));
         found.map(Response::new).ok_or_else(missing)
     }
 
-    /// The request that opens a stream of changes; `None` if objects of this kind can't be watched.
+    /// Returns the RPC that opens a watch stream, or `None` if this kind can't be watched.
     fn watch() -> Option<Watch>
     where
         Self: Sized,
@@ -150,7 +152,7 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// Takes an object of this kind out of what a watch has received.
+    /// Extracts an object of this kind from a watch event.
     fn received(_: Received) -> Option<Self>
     where
         Self: Sized,
@@ -158,84 +160,85 @@ pub(crate) trait ApiObject {
         None
     }
 
-    /// What `-o json` and `-o yaml` show of the object. [`crate::render::view`] has the rules for names and values.
+    /// Returns the object's representation for `-o json` and `-o yaml`. [`crate::output::view`] defines the
+    /// conventions.
     fn view(&self) -> impl Serialize
     where
         Self: Sized;
 
-    /// The object's name, which no other object of its kind has.
+    /// The object's name, unique within its kind.
     fn name(&self) -> String;
 
     /// The object's row in a table.
     fn cells(&self, now_ms: u64) -> Cells;
 
-    /// What is amiss with the object. A narrow table gets a column for it if any object has something to say.
+    /// Describes what is wrong with the object, if anything. The default table gets an extra column if any
+    /// object has such a message.
     fn remark(&self, _now_ms: u64) -> String {
         String::new()
     }
 
-    /// Everything that is known about the object, for people.
+    /// Renders the object for `clusterctl describe`.
     fn describe(&self, now_ms: u64) -> anyhow::Result<String>;
 
-    /// Whether the object is part of another one, which has this kind and name.
+    /// Whether the object belongs to the object with this kind and name.
     fn is_part_of(&self, _: Kind, _: &str) -> bool {
         false
     }
 
-    /// How much the object matters in a debug bundle.
+    /// The object's priority for inclusion in a debug bundle.
     fn interest(&self) -> Interest {
         Interest::Settled
     }
 
-    /// The spec of a workload that the object contains. A debug bundle must not have the values of its variables.
+    /// Returns the workload spec embedded in the object, whose environment values a debug bundle must redact.
     fn spec(&self) -> Option<&wire::WorkloadSpec> {
         None
     }
 
-    /// The spec of a workload that the object contains, for replacing the values of its variables.
+    /// Returns the embedded workload spec, for redacting its environment values.
     fn spec_mut(&mut self) -> Option<&mut wire::WorkloadSpec> {
         None
     }
 
-    /// Texts outside of the spec that may contain values of variables, too.
+    /// Returns the strings outside the spec that may also contain environment values and need redaction.
     fn texts_mut(&mut self) -> Vec<&mut String> {
         Vec::new()
     }
 }
 
-/// Makes [`Kind`] and [`Object`] from a list of the API's messages.
+/// Generates [`Kind`] and [`Object`] from a list of API message types.
 macro_rules! kinds {
     ($($kind:ident),+ $(,)?) => {
-        /// A kind of object.
+        /// A kind of API object.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(crate) enum Kind { $($kind),+ }
 
-        /// An object of any kind.
+        /// An API object of any kind.
         #[derive(Debug, Clone, PartialEq)]
         pub(crate) enum Object { $($kind(wire::$kind)),+ }
 
         impl Kind {
-            /// All kinds, in the order in which people list them.
+            /// All kinds, in display order.
             pub(crate) const ALL: &[Kind] = &[$(Kind::$kind),+];
 
-            /// The facts about this kind.
+            /// Returns the static metadata of this kind.
             pub(crate) fn facts(self) -> Facts {
                 match self { $(Kind::$kind => <wire::$kind>::facts()),+ }
             }
 
-            /// The request that opens a stream of changes; `None` if objects of this kind can't be watched.
+            /// Returns the RPC that opens a watch stream, or `None` if this kind can't be watched.
             pub(crate) fn watch(self) -> Option<Watch> {
                 match self { $(Kind::$kind => <wire::$kind>::watch()),+ }
             }
 
-            /// Takes an object of this kind out of what a watch has received.
+            /// Extracts an object of this kind from a watch event.
             pub(crate) fn received(self, object: Received) -> Option<Object> {
                 match self { $(Kind::$kind => <wire::$kind>::received(object).map(Object::$kind)),+ }
             }
         }
 
         impl Object {
-            /// The object's kind.
             pub(crate) fn kind(&self) -> Kind {
                 match self { $(Object::$kind(_) => Kind::$kind),+ }
             }
@@ -289,12 +292,13 @@ macro_rules! kinds {
 
 kinds![Workload, Task, Node, Migration, Checkpoint, Image, Volume, Secret, Config, Event];
 
-/// Fetches all objects of a kind that a selector chooses.
+/// Lists the objects of a kind that match a label selector.
 pub(crate) async fn list(client: &Client, kind: Kind, selector: &str) -> Result<Vec<Object>, CallError> {
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: false }).await
 }
 
-/// Fetches what one scheduler last knew of the objects that a selector chooses. This works without a leader.
+/// Lists the objects that match a label selector from one scheduler's possibly stale state. Works without a
+/// leader.
 pub(crate) async fn last_known(
     client: &Client,
     kind: Kind,
@@ -303,7 +307,7 @@ pub(crate) async fn last_known(
     list_by(client, kind, &ListRequest { label_selector: selector.to_owned(), last_known: true }).await
 }
 
-/// An object as programs get it: its kind, then its fields.
+/// The JSON or YAML envelope of an object: `apiVersion` and `kind`, followed by its fields.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Document<T> {

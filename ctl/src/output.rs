@@ -1,7 +1,7 @@
-//! Prints everything that `clusterctl` prints.
+//! All output of `clusterctl`.
 //!
-//! Results go to standard output; notes, warnings and errors go to standard error.
-//! Colours appear only on a terminal, and not with `NO_COLOR`.
+//! Results go to stdout; notes, warnings and errors go to stderr. Colors are used only on a terminal, and are
+//! disabled by `NO_COLOR`.
 
 pub(crate) mod describe;
 pub(crate) mod escape;
@@ -24,19 +24,19 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
-/// Standard output and standard error of `clusterctl`.
+/// Writes to the stdout and stderr of `clusterctl`, with colors if they are terminals.
 pub(crate) struct Out {
     out: Box<dyn Write + Send>,
     err: Box<dyn Write + Send>,
     out_color: bool,
     err_color: bool,
-    /// Whether progress may move the cursor.
+    /// Whether stderr supports cursor movement, so that progress can be redrawn in place.
     live: bool,
-    /// What `clusterctl` waits for, as it was last printed.
+    /// The most recently printed description of what `clusterctl` is waiting for.
     awaited: String,
 }
 
-/// A colour or weight of text.
+/// A terminal text color or weight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tint {
     Red,
@@ -47,7 +47,7 @@ pub(crate) enum Tint {
 }
 
 impl Tint {
-    /// Wraps text in the terminal's codes.
+    /// Wraps text in ANSI escape codes.
     pub(crate) fn paint(self, text: &str) -> String {
         let code = match self {
             Tint::Bold => 1,
@@ -61,7 +61,7 @@ impl Tint {
 }
 
 impl Out {
-    /// The streams of this process.
+    /// Creates a printer for the process's stdout and stderr.
     pub(crate) fn standard() -> Out {
         let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || std::env::var_os("TERM").is_some_and(|value| value == "dumb");
@@ -76,63 +76,65 @@ impl Out {
         }
     }
 
-    /// What `clusterctl` last said that it waits for; empty if it has never waited.
+    /// Returns the most recent waiting message, or an empty string if `clusterctl` hasn't waited.
     pub(crate) fn awaited(&self) -> &str {
         &self.awaited
     }
 
-    /// Whether progress may be drawn over itself.
+    /// Whether progress can be redrawn in place.
     pub(crate) fn is_live(&self) -> bool {
         self.live
     }
 
-    /// Prints one line of the result.
+    /// Prints a line to stdout.
     pub(crate) fn line(&mut self, text: impl Display) -> io::Result<()> {
         writeln!(self.out, "{text}")
     }
 
-    /// Prints a piece of the result as it is.
+    /// Writes raw bytes to stdout and flushes.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)?;
         self.out.flush()
     }
 
-    /// Prints what another program has written to its standard error.
+    /// Writes raw bytes, such as another process's error output, to stderr and flushes.
     pub(crate) fn error_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.err.write_all(bytes)?;
         self.err.flush()
     }
 
-    /// Prints a piece of a container's log to the stream that the container wrote it to. A file or a pipe gets the bytes as they are.
+    /// Writes container log data to the matching stream. Control characters are escaped on a terminal; files
+    /// and pipes get the raw bytes.
     pub(crate) fn log(&mut self, stream: Stream, bytes: &[u8]) -> io::Result<()> {
         let escaped = is_terminal(stream).then(|| escape::log_text(bytes));
         let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
         if stream == Stream::Stderr { self.error_bytes(bytes) } else { self.bytes(bytes) }
     }
 
-    /// Colours a text for standard output, if colours appear there.
+    /// Applies a style to text for stdout, if colors are enabled there.
     pub(crate) fn tinted(&self, tint: Tint, text: &str) -> String {
         if self.out_color { tint.paint(text) } else { text.to_owned() }
     }
 
-    /// A tick or a cross for standard error.
+    /// Returns a check mark or a cross, colored for stderr.
     pub(crate) fn mark(&self, went_well: bool) -> String {
         let (tint, mark) = if went_well { (Tint::Green, "✓") } else { (Tint::Red, "✗") };
         if self.err_color { tint.paint(mark) } else { mark.to_owned() }
     }
 
-    /// Prints a line to standard error. An error while doing so is ignored.
+    /// Prints a line to stderr, ignoring write errors.
     pub(crate) fn note(&mut self, text: impl Display) {
         let _ = writeln!(self.err, "{text}");
     }
 
-    /// Prints a warning.
+    /// Prints a warning to stderr.
     pub(crate) fn warning(&mut self, text: impl Display) {
         let label = if self.err_color { Tint::Yellow.paint("warning:") } else { "warning:".into() };
         self.labelled(&label, &text.to_string());
     }
 
-    /// A message may come from an image or from another program. It must not control the terminal.
+    /// Prints a labeled message to stderr, escaping control characters because the text may come from an
+    /// image or another process.
     fn labelled(&mut self, label: &str, text: &str) {
         let text = escape::printable(text, "\n\t");
         self.note(format_args!("{label} {text}"));
@@ -164,8 +166,8 @@ impl Out {
         Ok(self.bytes(yaml(value)?.as_bytes())?)
     }
 
-    /// Prints an error, and returns the exit code: 2 for wrong usage, 1 for any other
-    /// error. An output that nobody reads any more isn't an error.
+    /// Prints an error and returns the exit code: 2 for a usage error, otherwise 1. A broken pipe counts as
+    /// success.
     pub(crate) fn failure(&mut self, error: &anyhow::Error) -> ExitCode {
         if is_broken_pipe(error) {
             return ExitCode::SUCCESS;
@@ -176,20 +178,19 @@ impl Out {
     }
 }
 
-/// How to show objects.
+/// Options for printing objects.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Style {
-    /// The format.
     pub(crate) format: Format,
-    /// Whether a table has a heading.
+    /// Whether to print table headers.
     pub(crate) headers: bool,
-    /// The present time, to which ages refer.
+    /// The current time, used to compute ages.
     pub(crate) now_ms: u64,
 }
 
-/// Returns a value as YAML, with a line break at its end.
+/// Serializes a value as YAML with a trailing newline.
 pub(crate) fn yaml(value: &impl Serialize) -> anyhow::Result<String> {
-    // A long text stays on one line, as its author wrote it.
+    // Don't fold long strings; keep them as the user wrote them.
     let options = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
     let mut text = serde_saphyr::to_string_with_options(value, options)?;
     if !text.ends_with('\n') {
@@ -198,7 +199,7 @@ pub(crate) fn yaml(value: &impl Serialize) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Whether this stream of `clusterctl` is a terminal.
+/// Whether the given output stream of `clusterctl` is a terminal.
 pub(crate) fn is_terminal(stream: Stream) -> bool {
     if stream == Stream::Stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() }
 }
@@ -208,7 +209,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(broken)
 }
 
-/// The text of an error and its causes. A cause that an earlier text contains is left out.
+/// Formats an error and its causes, skipping any cause that an earlier message already contains.
 fn chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {

@@ -13,7 +13,8 @@ use crate::output::word::title;
 use crate::output::{Format, Out, Style};
 
 impl Out {
-    /// Prints objects. If `single` is set, one object is printed for programs without a list around it.
+    /// Prints objects in the given format. If `single` is set, JSON and YAML print a lone object without the
+    /// list wrapper.
     pub(crate) fn objects(&mut self, objects: &[Object], style: Style, single: bool) -> anyhow::Result<()> {
         match (style.format, objects) {
             (Format::Table | Format::Wide, _) => self.bytes(table(objects, style).as_bytes())?,
@@ -29,7 +30,7 @@ impl Out {
     }
 }
 
-/// Makes a table of objects of one kind. Without objects it has no heading, either.
+/// Renders a table of objects of one kind, or an empty string if there are none.
 pub(crate) fn table(objects: &[Object], style: Style) -> String {
     let Some(first) = objects.first() else { return String::new() };
     let wide = style.format == Format::Wide;
@@ -43,14 +44,14 @@ pub(crate) fn table(objects: &[Object], style: Style) -> String {
     plain(if style.headers { &heading } else { &[] }, rows)
 }
 
-/// The titles of the columns for a kind of object.
+/// Returns the column headers for an object kind.
 pub(crate) fn heading(kind: Kind, wide: bool) -> Vec<&'static str> {
     let facts = kind.facts();
     let more = if wide { facts.wide_columns } else { &[] };
     [facts.columns, more].concat()
 }
 
-/// The cells of one object.
+/// Returns an object's table cells, with `-` for empty ones.
 pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
     let (mut cells, more) = object.cells(now_ms);
     if wide {
@@ -60,7 +61,7 @@ pub(crate) fn row(object: &Object, wide: bool, now_ms: u64) -> Vec<String> {
     cells
 }
 
-/// Describes an object, and below it the objects that are part of it, by kind.
+/// Describes an object, followed by a table of its related objects for each kind.
 pub(crate) fn describe(
     object: &Object,
     parts: &[(Kind, Vec<Object>)],

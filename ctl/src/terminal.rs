@@ -1,16 +1,15 @@
-//! The user's terminal: its size, and the raw mode that `exec -it` needs. Dropping
-//! [`Raw`] restores the terminal's earlier mode.
+//! Terminal handling: window size, hidden input, and the raw mode that `exec -it` needs.
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use std::io::{self, Read};
 
-/// A terminal in raw mode.
+/// A guard that keeps the terminal in raw mode, and restores the previous mode on drop.
 pub(crate) struct Raw {
     before: Termios,
 }
 
 impl Raw {
-    /// Puts standard input's terminal into raw mode.
+    /// Puts the terminal on stdin into raw mode.
     pub(crate) fn enter() -> io::Result<Raw> {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();
@@ -22,12 +21,13 @@ impl Raw {
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        // The terminal may be gone by now.
+        // Ignore errors: the terminal may already be closed.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
     }
 }
 
-/// Reads a line from the terminal without showing it. In raw mode Ctrl-C is a key, so the terminal is restored after it, too.
+/// Reads a line from the terminal without echo. Raw mode delivers Ctrl-C as input, so the terminal is
+/// restored even on interrupt.
 pub(crate) fn read_hidden() -> io::Result<String> {
     const CTRL_C: u8 = 3;
     const CTRL_D: u8 = 4;
@@ -38,7 +38,7 @@ pub(crate) fn read_hidden() -> io::Result<String> {
         match key? {
             b'\r' | b'\n' => return String::from_utf8(line).map_err(io::Error::other),
             CTRL_C | CTRL_D => break,
-            // A character of UTF-8 may have several bytes.
+            // Erase all bytes of a multi-byte UTF-8 character.
             key if ERASE.contains(&key) => while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {},
             key => line.push(key),
         }
@@ -46,7 +46,7 @@ pub(crate) fn read_hidden() -> io::Result<String> {
     Err(io::ErrorKind::Interrupted.into())
 }
 
-/// Rows and columns of the terminal.
+/// Returns the terminal size as rows and columns.
 pub(crate) fn size() -> Option<(u32, u32)> {
     let size = tcgetwinsize(io::stdout()).or_else(|_| tcgetwinsize(io::stdin())).ok()?;
     (size.ws_row > 0 && size.ws_col > 0).then(|| (size.ws_row.into(), size.ws_col.into()))

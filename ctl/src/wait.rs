@@ -1,4 +1,4 @@
-//! Waits until workloads have what a user has asked for: all tasks ready, at the revision that the command has made.
+//! Waits until all tasks of a workload are ready at the revision that a command created.
 
 mod steady;
 
@@ -35,41 +35,42 @@ impl WaitFlags {
     }
 }
 
-/// How often a new task may be started again before it counts as broken: it may need another one that begins with it.
+/// Number of restarts after which a new task counts as crash-looping. Some are tolerated, because the task
+/// may depend on another one that is still starting.
 const RESTARTS_MAX: u32 = 4;
-/// How long a node may try in vain to start a task of a new workload. It may lack something only for a moment.
+/// How long a task of a new workload may keep failing to start. The cause may be transient.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often to look at the clock.
+/// Maximum time between checks of the time-based conditions.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// How long changes are collected before they are judged together.
+/// Minimum time for which watch events are batched before they are evaluated.
 const BATCH_MIN: Duration = Duration::from_millis(10);
 const BATCH_PER_TASK: Duration = Duration::from_micros(50);
 
-/// What a workload must have before the waiting ends.
+/// The state that a workload must reach for the wait to finish.
 #[derive(Debug, Clone)]
 pub(crate) struct Wanted {
     workload: String,
-    /// Zero: whichever its tasks have.
+    /// The revision to wait for, or zero for any revision.
     revision: u64,
     replicas: u32,
-    /// Whether the tasks must also stay ready for a moment.
+    /// Whether the tasks must also stay ready for a short period.
     stays: bool,
 }
 
-/// What there is of the workloads that are waited for.
+/// The observed state of the watched workloads and their tasks.
 #[derive(Debug, Default)]
 struct Seen {
     tasks: BTreeMap<String, Task>,
     workloads: BTreeMap<String, Workload>,
-    /// Whether everything was reported that exists: of the tasks, and of the workloads.
+    /// Whether the task watch and the workload watch have each delivered their initial state.
     synced: (bool, bool),
-    /// The tasks that have failed to start and haven't run since, and when that was first seen.
+    /// Tasks that failed to start and haven't run since, with the time the failure was first seen.
     failing: BTreeMap<String, Instant>,
 }
 
 impl Seen {
-    /// Waits for a change, for at most [`LOOK_PAUSE`], and takes in those that follow it closely. Judging the result costs time for
-    /// each task, so a batch lasts the longer the more tasks there are.
+    /// Waits up to [`LOOK_PAUSE`] for a watch event, and applies it together with those that closely follow.
+    /// Evaluation cost grows with the number of tasks, so the batch window does too.
     async fn take_in_batch(
         &mut self,
         tasks: &mut Watch<'_>,
@@ -80,14 +81,15 @@ impl Seen {
         let mut end = Instant::now() + LOOK_PAUSE;
         while Instant::now() < end {
             tokio::select! {
-                // Nothing is lost when one is faster: what the others have received so far is still there.
+                // Cancel-safe: each watch keeps what it has already received.
                 change = tasks.next() => self.take_in_task(change?),
                 change = workloads.next() => self.take_in_workload(change?),
                 () = tokio::time::sleep_until(end.into()) => {}
             }
             end = end.min(Instant::now() + batch);
         }
-        // While changes are buffered nothing above waits, and the timer of `--timeout` would not be checked.
+        // While events are buffered, the loop above never yields, so the `--timeout` timer wouldn't be
+        // polled.
         tokio::task::yield_now().await;
         Ok(())
     }
@@ -118,14 +120,14 @@ impl Seen {
             }
             Change::Synced => self.synced.1 = true,
             Change::Restarted => (self.workloads, self.synced.1) = (BTreeMap::new(), false),
-            // The last that was seen of it says that it is being deleted.
+            // Keep a removed workload: its last observed state shows that it is being deleted.
             Change::Now(_) | Change::Removed(_) => {}
         }
     }
 }
 
 impl Wanted {
-    /// All tasks that the workload asks for, at its newest revision.
+    /// Waits for all replicas at the workload's latest revision to become ready and briefly stay ready.
     pub(crate) fn of(workload: &Workload) -> Wanted {
         Wanted {
             workload: workload.name.clone(),
@@ -135,17 +137,18 @@ impl Wanted {
         }
     }
 
-    /// All tasks of the newest revision, as soon as they are ready.
+    /// Waits for all replicas at the latest revision to become ready, without requiring them to stay ready.
     pub(crate) fn just_ready(workload: &Workload) -> Wanted {
         Wanted { stays: false, ..Wanted::of(workload) }
     }
 
-    /// As many tasks as the workload asks for. Whether it is being updated as well doesn't matter.
+    /// Waits for the desired number of ready replicas at any revision.
     pub(crate) fn number_of(workload: &Workload) -> Wanted {
         Wanted { revision: 0, ..Wanted::just_ready(workload) }
     }
 
-    /// As [`Wanted::of`], but at the newest revision that a user has made: if that has failed, the waiting says so.
+    /// Like [`Wanted::of`], but for the latest revision that isn't an automatic rollback, so that a failed
+    /// rollout is reported.
     pub(crate) fn last_asked_for(workload: &Workload) -> Wanted {
         let asked = workload.revisions.iter().rev().find(|known| known.origin() != RevisionOrigin::Rollback);
         let revision = asked.map_or(workload.revision, |known| known.number);
@@ -154,7 +157,7 @@ impl Wanted {
 
     fn is_met(&self, seen: &Seen) -> bool {
         if let Some(workload) = seen.workloads.get(&self.workload).filter(|workload| is_job(workload)) {
-            // A schedule has what it wants until its next run.
+            // A scheduled job with no run for this revision has nothing to wait for.
             return self.run(workload).is_none_or(|run| run.ended_ms > 0);
         }
         let tasks = seen.tasks.values().filter(|task| task.workload == self.workload).count();
@@ -174,12 +177,13 @@ impl Wanted {
         started.count() >= self.wanted(seen) as usize
     }
 
-    /// The run that this revision is. A schedule begins its runs by itself.
+    /// Returns the job run for this revision, if any. A scheduled job starts its runs on its own, so there
+    /// may be none.
     fn run<'a>(&self, workload: &'a Workload) -> Option<&'a Run> {
         workload.runs.iter().find(|run| run.number == self.revision)
     }
 
-    /// How many tasks there are to be.
+    /// Returns the desired number of tasks. For a daemon workload, the scheduler determines the number.
     fn wanted(&self, seen: &Seen) -> u32 {
         let workload = seen.workloads.get(&self.workload);
         let daemon =
@@ -187,7 +191,8 @@ impl Wanted {
         daemon.map_or(self.replicas, |found| found.wanted)
     }
 
-    /// Whether the update to this revision is under way, or the scheduler that answers hasn't heard of it.
+    /// Whether the rollout of this revision is in progress, or the responding scheduler hasn't seen the
+    /// revision yet.
     fn is_updated(&self, seen: &Seen) -> bool {
         let workload = seen.workloads.get(&self.workload).filter(|_| self.revision > 0);
         workload.is_some_and(|workload| workload.rollout.is_some() || workload.revision < self.revision)
@@ -198,19 +203,19 @@ impl Wanted {
         mine.filter(|task| task.revision >= self.revision && is_ready(task)).count()
     }
 
-    /// The reason if waiting makes no sense.
+    /// Returns the reason if the goal can no longer be reached.
     fn is_lost(&self, seen: &Seen) -> Option<String> {
         let workload = seen.workloads.get(&self.workload);
         if let Some(job) = workload.filter(|workload| is_job(workload) && !workload.deleting) {
             let failed = self.run(job).filter(|run| !run.failure.is_empty())?;
             let Run { number, failed_task, failure, last_words, .. } = failed;
             let why = format!("task/{failed_task}: {failure}{}", quoted(last_words));
-            return Some(format!("workload/{}: run {number} has failed\n{why}", self.workload));
+            return Some(format!("workload/{}: run {number} failed\n{why}", self.workload));
         }
         workload.and_then(|workload| self.is_given_up(workload)).or_else(|| self.has_ended(&seen.tasks))
     }
 
-    /// The reason if the workload won't get all of its tasks to this revision.
+    /// Returns the reason if the workload will never roll all its tasks to this revision.
     fn is_given_up(&self, workload: &Workload) -> Option<String> {
         let (name, revision) = (&self.workload, self.revision);
         if workload.deleting {
@@ -222,24 +227,24 @@ impl Wanted {
         let known = workload.revisions.iter().find(|known| known.number == revision);
         if let Some(failed) = known.filter(|known| !known.failed_task.is_empty()) {
             let next = match workload.revision > revision {
-                true => format!("revision {} replaces it", workload.revision),
+                true => format!("replaced by revision {}", workload.revision),
                 false => format!(
-                    "nothing more is replaced; `clusterctl rollout undo {name}` goes back, `clusterctl rollout resume \
-                     {name}` goes on"
+                    "the rollout is halted. Run `clusterctl rollout undo {name}` to roll back, or `clusterctl rollout \
+                     resume {name}` to continue"
                 ),
             };
             return Some(format!(
-                "workload/{name}: revision {revision} has failed; {next}\n{}",
+                "workload/{name}: revision {revision} failed; {next}\n{}",
                 why_failed(failed)
             ));
         }
         (workload.revision > revision).then(|| {
             let newer = workload.revision;
-            format!("workload/{name}: revision {revision} was replaced by revision {newer} while it was rolled out")
+            format!("workload/{name}: revision {revision} was superseded by revision {newer} during its rollout")
         })
     }
 
-    /// The reason if a task won't run again by itself.
+    /// Returns the reason if a task has stopped and won't be restarted automatically.
     fn has_ended(&self, tasks: &BTreeMap<String, Task>) -> Option<String> {
         let mine = |task: &&Task| task.workload == self.workload && task.slot < self.replicas;
         tasks.values().filter(mine).find_map(|task| {
@@ -247,17 +252,18 @@ impl Wanted {
             if !task.suspended.is_empty() {
                 let checkpoint = &task.suspended;
                 return Some(format!(
-                    "task/{id} is stopped by checkpoint/{checkpoint}; `clusterctl checkpoint restore {checkpoint}` lets it run on"
+                    "task/{id} was stopped by checkpoint/{checkpoint}; to resume it, run `clusterctl checkpoint restore {checkpoint}`"
                 ));
             }
             // A task of an earlier revision will be replaced.
             let ended = task.phase() == TaskPhase::Exited && task.revision >= self.revision;
             let code = task.last_exit.as_ref().map_or(0, |exit| exit.code);
-            ended.then(|| format!("task/{id} has ended (exit code {code}) and won't be started again"))
+            ended.then(|| format!("task/{id} exited with code {code} and will not be restarted"))
         })
     }
 
-    /// The reason if a workload doesn't work that nothing has worked of before. Updates are judged by the scheduler.
+    /// Returns the reason if a new workload is crash-looping, can't start, or has missed its progress
+    /// deadline. Rolling updates are judged by the scheduler instead.
     fn is_broken(&self, seen: &Seen, waited: Duration) -> Option<String> {
         let workload = seen.workloads.get(&self.workload)?;
         if is_job(workload) || workload.rollout.is_some() || self.is_met(seen) {
@@ -272,7 +278,7 @@ impl Wanted {
         };
         if let Some(Task { id, message, .. }) = seen.tasks.values().find(ends) {
             return Some(format!(
-                "task/{id} ends whenever it is started: {message}; see `clusterctl logs {id}`"
+                "task/{id} keeps exiting after it starts: {message}; see `clusterctl logs {id}`"
             ));
         }
         let cannot_start = |task: &&Task| {
@@ -282,7 +288,7 @@ impl Wanted {
                 && seen.failing.get(&task.id).is_some_and(|since| since.elapsed() >= START_TIMEOUT)
         };
         if let Some(Task { id, message, .. }) = seen.tasks.values().find(cannot_start) {
-            return Some(format!("task/{id} can't be started: {message}"));
+            return Some(format!("task/{id} failed to start: {message}"));
         }
         let policy = workload.spec.as_ref().and_then(|spec| spec.update).unwrap_or_default();
         let deadline = match policy.progress_deadline_ms {
@@ -292,15 +298,15 @@ impl Wanted {
         (waited >= deadline).then(|| {
             let within = humantime::format_duration(deadline);
             format!(
-                "{}; it was to be ready within {within} (`update: {{ progressDeadline: ... }}`)",
+                "{}; not ready within {within} (`update.progressDeadline`)",
                 self.progress(seen)
             )
         })
     }
 
-    /// How many tasks are ready, and why another isn't.
+    /// Formats a progress message: how many tasks are ready, and why one of the others isn't.
     fn progress(&self, seen: &Seen) -> String {
-        // A job's task that has succeeded isn't what is waited for.
+        // Don't report a job's succeeded task as the one being waited for.
         let is_done = |task: &Task| {
             task.phase() == TaskPhase::Exited && task.last_exit.as_ref().is_some_and(|exit| exit.code == 0)
         };
@@ -314,43 +320,44 @@ impl Wanted {
             return match self.run(job) {
                 Some(_) => format!("workload/{name}: {} of {wanted} succeeded{why}", job.succeeded),
                 None if job.next_run_ms == 0 => format!("workload/{name}: no run is due"),
-                None => format!("workload/{name}: the next run begins at {}", rfc3339(job.next_run_ms)),
+                None => format!("workload/{name}: next run starts at {}", rfc3339(job.next_run_ms)),
             };
         }
         let update = match seen.workloads.get(name).and_then(|workload| workload.rollout) {
             _ if self.revision == 0 => "",
-            Some(rollout) if rollout.paused => "; the update is paused",
-            Some(_) if ready == wanted as usize => "; the last one must stay ready for `minReady`",
+            Some(rollout) if rollout.paused => "; the rollout is paused",
+            Some(_) if ready == wanted as usize => "; waiting for the last task to stay ready for `minReady`",
             Some(_) | None => "",
         };
-        // Those of the revision before may serve meanwhile.
-        let ready_as = if self.is_updated(seen) { "replaced" } else { "ready" };
+        // During a rollout, tasks of the previous revision may be ready too, so count "updated" tasks.
+        let ready_as = if self.is_updated(seen) { "updated" } else { "ready" };
         format!("workload/{name}: {ready} of {wanted} {ready_as}{update}{}", why.unwrap_or_default())
     }
 }
 
-/// Which task of a revision has failed, why, and what it has printed last.
+/// Formats a revision's failed task, the failure reason and the task's last log lines.
 pub(crate) fn why_failed(revision: &Revision) -> String {
     format!("task/{}: {}{}", revision.failed_task, revision.failure, quoted(&revision.last_words))
 }
 
-/// What a task has printed, below what is said of it.
+/// Formats a task's last log lines for printing below its status.
 fn quoted(said: &str) -> String {
     said.lines().map(|line| format!("\n  | {line}")).collect()
 }
 
-/// Waits until all tasks of the workloads are ready at the right revision, but no longer than `--timeout`.
+/// Waits until all tasks of the workloads are ready at the expected revision, limited by `--timeout`.
 ///
 /// # Errors
-/// Fails at once if that won't happen: a task has ended, the revision has failed, or another one has replaced it.
+/// Fails early if the goal can't be reached: a task has exited, or the revision has failed or been
+/// superseded.
 pub(crate) async fn until_ready(client: &Client, wanted: Vec<Wanted>, out: &mut Out) -> anyhow::Result<()> {
-    within(client, "waiting for the tasks", out, async |out| watch(client, wanted, |_, _| false, out).await)
+    within(client, "waiting for the tasks to become ready", out, async |out| watch(client, wanted, |_, _| false, out).await)
         .await
 }
 
-/// Waits until all tasks of a workload were started, whether they are ready or not, and whether they still run or not.
+/// Waits until all tasks of a workload have started, even if they aren't ready or have since exited.
 pub(crate) async fn until_started(client: &Client, wanted: Wanted, out: &mut Out) -> anyhow::Result<()> {
-    within(client, "waiting for the tasks", out, async |out| {
+    within(client, "waiting for the tasks to start", out, async |out| {
         watch(client, vec![wanted], Wanted::has_started, out).await
     })
     .await
@@ -392,7 +399,7 @@ async fn watch(
         match open {
             None => break,
             Some(open) if open.is_met(&seen) => waiting
-                .say(out, format!("workload/{}: started; watching whether it stays ready", open.workload)),
+                .say(out, format!("workload/{}: started; checking that it stays ready", open.workload)),
             Some(open) => waiting.say(out, open.progress(&seen)),
         }
     }
@@ -403,7 +410,7 @@ async fn watch(
     Ok(())
 }
 
-/// Waits until a task runs that is being restored from a checkpoint.
+/// Waits until a task that is being restored from a checkpoint is running.
 pub(crate) async fn until_restored(client: &Client, id: &str, out: &mut Out) -> anyhow::Result<()> {
     let mut watch = Watch::open(client, Kind::Task, "").await?;
     let mut waiting = Waiting::new(out);
@@ -424,13 +431,13 @@ pub(crate) async fn until_restored(client: &Client, id: &str, out: &mut Out) -> 
         }
     };
     drop(waiting);
-    out.note(format_args!("task/{id} runs on {node}"));
+    out.note(format_args!("task/{id} is running on {node}"));
     Ok(())
 }
 
-/// Why a task that is being restored doesn't run yet; `None` when it runs.
+/// Returns a progress message for a task that is being restored, or `None` once it is running.
 fn restoring(task: &Task) -> Option<String> {
-    // `restore` names the checkpoint until the task has run.
+    // The `restore` field holds the checkpoint name until the restored task has run.
     if task.phase() == TaskPhase::Running && task.restore.is_empty() {
         return None;
     }
@@ -438,13 +445,14 @@ fn restoring(task: &Task) -> Option<String> {
     Some(format!("task/{} is {}{why}", task.id, task_status(task)))
 }
 
-/// Whether a task runs, but is unready because one of its containers waits to restart.
+/// Whether a task is running but unready because one of its containers is waiting to restart.
 fn has_crashed_sidecar(task: &Task) -> bool {
     let is_down = task.containers.iter().any(|one| !one.init && !one.running && one.last_exit.is_some());
     task.phase() == TaskPhase::Running && task.unready && is_down
 }
 
-/// Waits until something is done, but no longer than `--timeout`. The error says what was still missing.
+/// Runs `wait`, limited by `--timeout`. The timeout error includes `what` (such as "waiting for the tasks")
+/// and the last progress message.
 pub(crate) async fn within<T>(
     client: &Client,
     what: &str,
@@ -457,19 +465,19 @@ pub(crate) async fn within<T>(
     }
     let limit = humantime::format_duration(limit);
     match out.awaited() {
-        "" => anyhow::bail!("{what} took longer than {limit}"),
-        missing => anyhow::bail!("{what} took longer than {limit}: {missing}"),
+        "" => anyhow::bail!("timed out after {limit} {what}"),
+        missing => anyhow::bail!("timed out after {limit} {what}: {missing}"),
     }
 }
 
-/// Waits for something that goes on without `clusterctl`, too. Returns `None` if the user has pressed Ctrl-C.
+/// Waits for an operation that continues even if `clusterctl` exits. Returns `None` on Ctrl-C.
 pub(crate) async fn unless_interrupted<T>(
     wait: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<Option<T>> {
     tokio::select! {
         ended = wait => ended.map(Some),
-        // Dropping `wait` loses nothing: what it waits for goes on without it.
-        interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).context("listen for Ctrl-C"),
+        // Cancel-safe: the operation continues after `wait` is dropped.
+        interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).context("failed to listen for Ctrl-C"),
     }
 }
 
@@ -479,7 +487,7 @@ mod tests {
     use dray_proto::v1::Exit;
 
     fn task(id: &str, revision: u64, phase: TaskPhase) -> (String, Task) {
-        let message = if phase == TaskPhase::Running { "" } else { "no node has room" };
+        let message = if phase == TaskPhase::Running { "" } else { "insufficient capacity" };
         let task = Task {
             id: id.into(),
             workload: "redis".into(),
@@ -509,7 +517,7 @@ mod tests {
         }
     }
 
-    /// A workload whose revision 2 may have failed.
+    /// Builds a workload whose revision 2 has failed, unless `failure` is empty.
     fn workload(revision: u64, failure: &str) -> Workload {
         let failed = Revision {
             number: 2,
@@ -528,12 +536,12 @@ mod tests {
             (workload(2, ""), None),
             (
                 workload(3, ""),
-                Some("workload/redis: revision 2 was replaced by revision 3 while it was rolled out"),
+                Some("workload/redis: revision 2 was superseded by revision 3 during its rollout"),
             ),
             (
                 workload(3, "exited with code 1"),
                 Some(
-                    "workload/redis: revision 2 has failed; revision 3 replaces it\ntask/redis-1: exited with code 1\n  \
+                    "workload/redis: revision 2 failed; replaced by revision 3\ntask/redis-1: exited with code 1\n  \
                      | no config\n  | bye",
                 ),
             ),
@@ -568,14 +576,14 @@ mod tests {
         };
         let suspended = Task { suspended: "before".into(), ..task("redis-0", 1, TaskPhase::Stopped).1 };
         for (task, why) in [
-            (ended(0, 2), Some("task/redis-0 has ended (exit code 3) and won't be started again")),
+            (ended(0, 2), Some("task/redis-0 exited with code 3 and will not be restarted")),
             (ended(0, 1), None),
             (ended(1, 2), None),
             (task("redis-0", 2, TaskPhase::Backoff).1, None),
             (
                 suspended,
                 Some(
-                    "task/redis-0 is stopped by checkpoint/before; `clusterctl checkpoint restore before` lets it run on",
+                    "task/redis-0 was stopped by checkpoint/before; to resume it, run `clusterctl checkpoint restore before`",
                 ),
             ),
         ] {
@@ -597,7 +605,7 @@ mod tests {
         };
         let why = |seen: &Seen, seconds| wanted.is_broken(seen, Duration::from_secs(seconds));
         assert_eq!(why(&seen(TaskPhase::Backoff, 1), 30), None);
-        assert!(why(&seen(TaskPhase::Backoff, 4), 30).unwrap().contains("ends whenever it is started"));
+        assert!(why(&seen(TaskPhase::Backoff, 4), 30).unwrap().contains("keeps exiting after it starts"));
         assert!(why(&seen(TaskPhase::Pending, 0), 600).unwrap().contains("within 10m"));
         assert_eq!(why(&seen(TaskPhase::Running, 0), 600), None);
         let mended = Wanted { revision: 2, ..wanted.clone() };
@@ -617,7 +625,7 @@ mod tests {
         assert_eq!(after(&mut seen, &[TaskPhase::Failed]), None);
         seen.failing.values_mut().for_each(|since| *since -= START_TIMEOUT);
         let why = after(&mut seen, &[TaskPhase::Preparing, TaskPhase::Failed]).unwrap();
-        assert!(why.starts_with("task/redis-0 can't be started: "), "{why}");
+        assert!(why.starts_with("task/redis-0 failed to start: "), "{why}");
         assert_eq!(after(&mut seen, &[TaskPhase::Running, TaskPhase::Failed]), None);
     }
 
@@ -627,8 +635,8 @@ mod tests {
             restoring(&Task { restore: restore.into(), ..task("redis-0", 1, phase).1 })
         };
         assert_eq!(task(TaskPhase::Running, ""), None);
-        assert!(task(TaskPhase::Running, "before").is_some(), "what runs is what is to be replaced");
-        let expected = "task/redis-0 is Pending,restoring(before): no node has room";
+        assert!(task(TaskPhase::Running, "before").is_some(), "the running instance has not been replaced yet");
+        let expected = "task/redis-0 is Pending,restoring(before): insufficient capacity";
         assert_eq!(task(TaskPhase::Pending, "before").as_deref(), Some(expected));
     }
 
@@ -637,7 +645,7 @@ mod tests {
         let wanted = Wanted { workload: "redis".into(), revision: 1, replicas: 2, stays: true };
         let tasks =
             BTreeMap::from([task("redis-0", 1, TaskPhase::Running), task("redis-1", 1, TaskPhase::Pending)]);
-        let expected = "workload/redis: 1 of 2 ready; redis-1 is Pending: no node has room";
+        let expected = "workload/redis: 1 of 2 ready; redis-1 is Pending: insufficient capacity";
         assert_eq!(wanted.progress(&Seen { tasks, ..Seen::default() }), expected);
     }
 }

@@ -1,8 +1,7 @@
-//! Follows changes of objects, also when the scheduler that sends them is lost.
+//! Watches objects for changes, reconnecting if the scheduler is lost.
 //!
-//! If the stream breaks, another scheduler continues it after the last complete
-//! index. If no scheduler has the log from there on, it sends all objects again.
-//! [`Change::Restarted`] announces that.
+//! If the stream breaks, another scheduler resumes it after the last complete log index. If no scheduler
+//! still has the log from that index, all objects are resent, preceded by [`Change::Restarted`].
 
 use crate::client::{Client, Patience};
 use crate::error::{CallError, Usage};
@@ -12,43 +11,43 @@ use dray_proto::v1::{WatchRequest, WatchResponse};
 use std::time::Duration;
 use tonic::{Code, Status, Streaming};
 
-/// How long to wait before a broken stream is opened again.
+/// Delay before reopening a broken watch stream.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What a watch reports.
+/// An event from a watch stream.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Change {
-    /// An object as it is now: it is new, or has changed.
+    /// An object was added or modified. Holds its current state.
     Now(Object),
-    /// An object that was removed, as it was last.
+    /// An object was removed. Holds its last state.
     Removed(Object),
-    /// All objects that existed at the beginning were reported.
+    /// The initial list of objects is complete.
     Synced,
-    /// All objects are reported again. Forget what was reported before.
+    /// The watch restarted and will resend all objects. Discard any state built from earlier events.
     Restarted,
 }
 
-/// A stream of changes of one kind of object.
+/// A reconnecting watch on one kind of object.
 pub(crate) struct Watch<'a> {
     client: &'a Client,
     kind: Kind,
     open: object::Watch,
     selector: String,
-    /// The workloads that are watched, or whose tasks are. If the list is empty, all objects of the kind are watched.
+    /// Restricts the watch to these workloads or their tasks. If empty, all objects of the kind are watched.
     workloads: Vec<String>,
     stream: Option<Streaming<WatchResponse>>,
-    /// The index of the last change that was received completely; zero before the first sync.
+    /// Log index of the last completely received change. Zero before the first sync.
     after: u64,
     synced: bool,
 }
 
 impl<'a> Watch<'a> {
-    /// Opens the stream. It begins with all objects that exist.
+    /// Opens a watch, which first reports all existing objects that match `selector`.
     pub(crate) async fn open(client: &'a Client, kind: Kind, selector: &str) -> anyhow::Result<Watch<'a>> {
         Watch::open_some(client, kind, selector, Vec::new()).await
     }
 
-    /// Opens the stream of some workloads, or of their tasks.
+    /// Opens a watch restricted to the given workloads or their tasks.
     pub(crate) async fn of_workloads(
         client: &'a Client,
         kind: Kind,
@@ -64,7 +63,7 @@ impl<'a> Watch<'a> {
         workloads: Vec<String>,
     ) -> anyhow::Result<Watch<'a>> {
         let Some(open) = kind.watch() else {
-            return Err(Usage(format!("{} can't be watched", kind.plural())).into());
+            return Err(Usage(format!("watching {} is not supported", kind.plural())).into());
         };
         let selector = selector.to_owned();
         let mut watch =
@@ -100,12 +99,12 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Whether the user has set no limit to the waiting.
+    /// Whether the watch has no time limit, i.e. `--timeout` wasn't given.
     pub(crate) fn is_endless(&self) -> bool {
         self.client.wait_limit().is_none()
     }
 
-    /// Waits until a scheduler would serve the watch, or refuses it for good.
+    /// Waits until a scheduler accepts the watch or rejects it with a non-retryable error.
     pub(crate) async fn until_served(&self) {
         loop {
             match self.connect(Patience::Long).await {
@@ -135,7 +134,7 @@ impl<'a> Watch<'a> {
         tokio::time::sleep(PAUSE).await;
     }
 
-    /// Waits before a broken stream is opened again; fails if that makes no sense.
+    /// Handles a stream error: waits before reconnecting, or fails if the error isn't retryable.
     async fn broken(&mut self, status: Status) -> Result<(), CallError> {
         if status.code() == Code::OutOfRange {
             self.synced = false;

@@ -1,4 +1,4 @@
-//! The real program against schedulers that fail in the middle of things.
+//! Runs the `clusterctl` binary against fake schedulers, including ones that fail mid-operation.
 
 #![expect(clippy::unwrap_used, reason = "a test that can't be set up must fail")]
 
@@ -26,7 +26,7 @@ spec:
       - {name: main, image: redis:7}
 ";
 
-/// Writes manifests of these names, one per document.
+/// Writes a manifest file with one workload per name, and returns its path.
 fn manifest(schedulers: &Schedulers, names: &[&str]) -> String {
     let path = schedulers.path().join("a.yaml");
     let documents: Vec<String> = names.iter().map(|name| MANIFEST.replace("NAME", name)).collect();
@@ -76,7 +76,7 @@ fn where_nobody_answers_it_is_said_who_was_asked() {
     let schedulers = Schedulers::new().with_dead_one().with_dead_one();
     let (code, out, err) = schedulers.run("get tasks");
     assert_eq!((code, out.as_str()), (1, ""));
-    assert!(err.starts_with("error: no scheduler answers; tried:"), "{err}");
+    assert!(err.starts_with("error: unable to connect to any scheduler; tried:"), "{err}");
     assert!(
         err.contains("scheduler-1/api.sock: Connection refused") && err.contains("scheduler-2/"),
         "{err}"
@@ -125,7 +125,7 @@ fn sent(index: u64, object: wire::watch_response::Object) -> Result<wire::WatchR
     Ok(wire::WatchResponse { index, removed: false, object: Some(object) })
 }
 
-/// A scheduler whose migration ends in a phase after its first watch breaks.
+/// Scripts a scheduler whose migration reaches phase `end` after the first watch stream breaks.
 fn migrating(end: wire::MigrationPhase, failure: &'static str, watches: &Seen<u64>) -> Script {
     use wire::watch_response::Object::{Migration, Synced};
     let watches = watches.clone();
@@ -158,7 +158,7 @@ fn a_migration_is_followed_across_a_lost_scheduler() {
     let (code, out, err) = schedulers.run("migrate redis-0 --to node-2 --wait");
     assert_eq!(code, 0, "{err}");
     assert!(out.contains("redis-0 runs on node-2"), "{out}");
-    // First everything, then after what was synced, then everything again.
+    // A full list, then a resume from the synced index, then a full list again after compaction.
     assert_eq!(watches.all(), [0, 7, 0]);
 }
 
@@ -321,7 +321,8 @@ fn ctrl_c_ends_the_waiting_only_and_says_so() {
     assert!(said.contains("clusterctl cancel m-1"), "{said}");
 }
 
-/// A scheduler that drains `node-1`, where tasks are in these phases. Those that run are on their way, or can't leave.
+/// Scripts a scheduler that drains `node-1`, which has the given tasks. Running tasks are migrating if
+/// `moves` is set, and blocked otherwise.
 fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, moves: bool) -> Script {
     use wire::watch_response::Object::{Synced, Task};
     let running: Vec<_> = tasks.iter().filter(|(_, phase)| *phase == wire::TaskPhase::Running).collect();
@@ -371,7 +372,7 @@ fn a_drain_goes_on_when_nobody_waits_for_it() {
     let schedulers = Schedulers::new().with(script());
     let mut child =
         schedulers.clusterctl("drain node-1").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    // It waits, and so listens for Ctrl-C, once it says for what.
+    // Once clusterctl prints what it is waiting for, its Ctrl-C handler is installed.
     let mut said = std::io::BufReader::new(child.stderr.take().unwrap());
     let mut first = String::new();
     said.read_line(&mut first).unwrap();
@@ -418,9 +419,9 @@ fn a_rebalance_says_what_moves_and_what_that_is_good_for() {
     assert_eq!(
         out,
         "\
-TASK    PLAN                                       WHY
+TASK    PLAN                                       REASON
 web-1   node-1 to node-3, frozen for about 90 ms   spread
-db-0    can't move                                 it never moves
+db-0    blocked                                    it never moves
 
 NODE     CPU   CPU AFTER   MEMORY   MEMORY AFTER
 node-1   59%   49%         20%      20%
@@ -529,7 +530,7 @@ fn lines(texts: &str) -> Vec<wire::LogLine> {
 fn followed_logs_go_on_after_what_was_read() {
     let opened = Seen::default();
     let opens = opened.clone();
-    // Its clock is behind that of the first node.
+    // The second node's clock is behind the first node's.
     let (first, second) =
         (wire::LogPlace { position: 100, at_ms: 9 }, wire::LogPlace { position: 200, at_ms: 2 });
     let schedulers = Schedulers::new().with(Script {
@@ -540,11 +541,11 @@ fn followed_logs_go_on_after_what_was_read() {
             match asked {
                 (Some(1), Some(60_000), None) => vec![answer("two", first), Err(no_leader())],
                 (None, None, Some(after)) if after == first => vec![answer("three four", second)],
-                other => panic!("asked for {other:?}"),
+                other => panic!("unexpected logs request: {other:?}"),
             }
         }),
         task: Box::new(move |_| {
-            // Runs at first, has ended when it is asked about again.
+            // The task is running at first, and has exited once the log stream is reopened.
             let phase =
                 if opened.all().len() > 1 { wire::TaskPhase::Exited } else { wire::TaskPhase::Running };
             Ok(wire::Task { phase: phase.into(), ..Default::default() })
@@ -608,7 +609,7 @@ fn exec_gives_the_terminal_back() {
     }
 }
 
-/// Both ends of a terminal of 40 by 100.
+/// Opens a pseudoterminal of 40 rows by 100 columns, and returns its master and slave ends.
 fn terminal() -> (std::fs::File, std::fs::File) {
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
     let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
@@ -638,7 +639,7 @@ fn read_until(master: &mut std::fs::File, text: &str) {
 fn wait_until(condition: impl Fn() -> bool) {
     let began = std::time::Instant::now();
     while !condition() {
-        assert!(began.elapsed() < std::time::Duration::from_secs(10), "this never came about");
+        assert!(began.elapsed() < std::time::Duration::from_secs(10), "timed out waiting for the condition");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }

@@ -1,6 +1,8 @@
-//! What this node knows of all workloads of the cluster ([`dray_model::catalog`]). A scheduler tells it by way of `places`.
+//! This node's copy of the catalog of all workloads in the cluster ([`dray_model::catalog`]). A scheduler
+//! streams updates through `places`.
 //!
-//! The catalog is kept in a file, too. So a restarted agent can answer at once, also if no scheduler runs.
+//! The catalog is also persisted, so a restarted agent can answer DNS queries immediately, even if no
+//! scheduler is running.
 
 use crate::machine::Machine;
 use dray_linux::file::replace_file;
@@ -9,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The catalog. Cheap to clone.
+/// Shared handle to the node's copy of the workload catalog. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Catalog {
     path: Arc<Path>,
@@ -17,7 +19,7 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// Begins with what an earlier agent knew.
+    /// Loads the catalog that the previous agent process persisted, or starts with an empty one.
     pub(crate) fn open(machine: &Machine) -> Catalog {
         let path: PathBuf = machine.config.run_dir.join("catalog.json");
         let known = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
@@ -25,22 +27,21 @@ impl Catalog {
         Catalog { path: path.into(), known: Arc::new(watch::Sender::new(Arc::new(known))) }
     }
 
-    /// What is known now.
     pub(crate) fn known(&self) -> Arc<catalog::Catalog> {
         self.known.borrow().clone()
     }
 
-    /// A receiver that wakes at each change.
+    /// Subscribes to catalog changes.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<catalog::Catalog>> {
         self.known.subscribe()
     }
 
-    /// Takes in what a scheduler tells, and the last log entry that it knew.
+    /// Applies a catalog change from a scheduler. `index` is the last Raft log entry that the scheduler knew.
     pub(crate) fn apply(&self, change: CatalogChange, index: u64) {
         self.known.send_modify(|known| Arc::make_mut(known).apply(change, index));
     }
 
-    /// Writes each change to the file, for ever.
+    /// Writes the catalog to disk after every change. Runs for the lifetime of the agent.
     pub(crate) async fn keep(self) {
         let mut changes = self.watch();
         while changes.changed().await.is_ok() {
@@ -49,7 +50,7 @@ impl Catalog {
                 replace_file(&path, &serde_json::to_vec(&*known)?).map_err(std::io::Error::other)
             });
             if let Ok(Err(error)) = written.await {
-                tracing::warn!("write {}: {error}", self.path.display());
+                tracing::warn!("failed to write {}: {error}", self.path.display());
             }
         }
     }

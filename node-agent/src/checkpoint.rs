@@ -1,8 +1,8 @@
-//! Checkpoints: files from which a container can be made as it was at one moment.
+//! Checkpoint files, from which a container can be restored to its state at a point in time.
 //!
 //! ```text
-//! take:    what the source of a move sends -> [Writer] -> a file
-//! restore: a file, and those that it builds on -> [Chain] -> what the target of a move receives
+//! take:    migration stream -> CheckpointWriter -> checkpoint file
+//! restore: checkpoint file and its bases -> CheckpointChain -> migration stream
 //! ```
 
 mod blocks;
@@ -35,16 +35,16 @@ pub(crate) struct Checkpoints {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
     pub(crate) store: Arc<Store>,
-    /// The files in the store, with their digests.
+    /// Digest of each file in the store.
     kept: watch::Sender<BTreeMap<CheckpointName, String>>,
-    /// Checkpoints that were imported here and aren't assigned yet.
+    /// Checkpoints that were imported on this node but are not in its assignment yet.
     pub(crate) expected: Expected<CheckpointName>,
-    /// Locked while a file is fetched, so that no file is fetched twice at once.
+    /// Held during a download, so that the same file is never fetched twice concurrently.
     fetching: Arc<Mutex<()>>,
 }
 
 impl Checkpoints {
-    /// Opens the store in the data directory.
+    /// Opens the checkpoint store in the data directory.
     pub(crate) fn open(machine: &Machine, node: &NodeHandle) -> Result<Checkpoints> {
         Ok(Checkpoints {
             store: Arc::new(Store::open(machine.config.data_dir.join("checkpoints"))?),
@@ -56,17 +56,17 @@ impl Checkpoints {
         })
     }
 
-    /// The digest of a checkpoint's file, if the file is in the store.
+    /// Returns the digest of a checkpoint's file, or `None` if the file is not in the store.
     pub(crate) fn digest(&self, name: &CheckpointName) -> Option<String> {
         self.kept.borrow().get(name).cloned()
     }
 
-    /// A receiver that wakes when the files in the store change.
+    /// Subscribes to changes to the set of stored checkpoint files.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<CheckpointName, String>> {
         self.kept.subscribe()
     }
 
-    /// Runs work with the store that blocks on a thread of its own.
+    /// Runs a blocking store operation on a worker thread.
     pub(crate) async fn blocking<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,

@@ -1,10 +1,10 @@
-//! A stopwatch for the steps of a migration.
+//! Wall-clock time, and a stopwatch for the steps of a migration.
 
 use dray_linux::clock::unix_us;
 use dray_model::migration::{Side, Step};
 use std::time::Instant;
 
-/// A stopwatch for steps that one side of a migration takes one after the other.
+/// Times the consecutive steps of one side (source or target) of a migration.
 #[derive(Debug)]
 pub(crate) struct Clock {
     side: Side,
@@ -18,7 +18,7 @@ impl Clock {
         Clock { side, steps: Vec::new(), began_us: unix_us(), began: Instant::now() }
     }
 
-    /// Notes that a step is over. The next one begins now.
+    /// Records the current step under `name` and starts timing the next one.
     pub(crate) fn lap(&mut self, name: &str) {
         let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.steps.push(Step { side: self.side, name: name.into(), began_us: self.began_us, took_us });
@@ -26,7 +26,7 @@ impl Clock {
         self.began = Instant::now();
     }
 
-    /// Makes a step of its own of the end of the last step.
+    /// Splits the final `took_us` microseconds off the last recorded step into a separate step.
     pub(crate) fn split(&mut self, name: &str, took_us: u64) {
         let Some(last) = self.steps.last_mut() else { return };
         last.took_us = last.took_us.saturating_sub(took_us);

@@ -1,8 +1,7 @@
-//! When the agent was last in touch with a leader, and until when containers may run by that.
+//! Tracks the agent's last contact with a leader, and the resulting lease under which containers may run.
 //!
-//! A lease is counted from the moment at which the last acknowledged heartbeat was *sent* (see
-//! [`agent_core::fence`]). All moments are boot time in milliseconds, because that clock goes on while the machine is
-//! suspended.
+//! A lease starts when the last acknowledged heartbeat was *sent* (see [`agent_core::fence`]). All timestamps
+//! are milliseconds since boot, because that clock keeps counting while the machine is suspended.
 
 use agent_core::fence;
 use dray_linux::clock::boot_ms;
@@ -11,30 +10,31 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long to wait for a new lease before a container is started.
+/// How long starting a container waits for an expired lease to be renewed.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The last contact with a leader, and the lease that follows from it.
+/// The agent's last contact with a leader, and the lease derived from that contact.
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
     /// When the last acknowledged heartbeat was sent. Zero if there was none.
     sent_ms: AtomicU64,
-    /// When this node last found that no node hears from a leader. Zero if that never was.
+    /// When this node last confirmed a control plane outage (no node can reach a leader). Zero if never.
     outage_ms: AtomicU64,
-    /// How long a lease lasts. Zero while that is unknown.
+    /// Lease duration. Zero until known.
     lease_ms: AtomicU64,
     renewed: Notify,
 }
 
 impl Contact {
-    /// Notes that a leader has acknowledged a heartbeat, and how long leases last.
+    /// Records that a leader acknowledged the heartbeat sent at `sent_ms`, along with the lease duration.
     pub(crate) fn acknowledge(&self, sent_ms: u64, lease: Duration) {
         self.remember(lease);
         self.sent_ms.fetch_max(sent_ms, Ordering::Relaxed);
         self.renewed.notify_waiters();
     }
 
-    /// When the lease ends. If it has ended, this waits a while for a new one.
+    /// Returns the lease's expiry time. If the lease has expired, waits up to [`LEASE_TIMEOUT`] for a
+    /// renewal.
     pub(crate) async fn lease(&self) -> Option<u64> {
         let renewed = self.renewed.notified();
         if self.remaining().is_zero() {
@@ -49,12 +49,12 @@ impl Contact {
         (sent_ms > 0).then(|| boot_ms().saturating_sub(sent_ms))
     }
 
-    /// How much is left of the lease.
+    /// Time left until the lease expires.
     pub(crate) fn remaining(&self) -> Duration {
         Duration::from_millis(self.ends_ms().saturating_sub(boot_ms()))
     }
 
-    /// When the lease ends. Zero if there was none yet.
+    /// The lease's expiry time. Zero if the node has not had a lease yet.
     pub(crate) fn ends_ms(&self) -> u64 {
         match self.sent_ms.load(Ordering::Relaxed).max(self.outage_ms.load(Ordering::Relaxed)) {
             0 => 0,
@@ -62,17 +62,16 @@ impl Contact {
         }
     }
 
-    /// Notes that no node heard from a leader at that moment. The lease counts from then.
+    /// Extends the lease to run from `outage_ms`, a time at which no node could reach a leader.
     pub(crate) fn extend(&self, outage_ms: u64) {
         self.outage_ms.store(outage_ms, Ordering::Relaxed);
     }
 
-    /// How long a whole lease lasts.
+    /// The full duration of a lease.
     pub(crate) fn full(&self) -> Duration {
         Duration::from_millis(self.lease_ms.load(Ordering::Relaxed))
     }
 
-    /// Notes how long leases last.
     pub(crate) fn remember(&self, lease: Duration) {
         self.lease_ms.store(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }

@@ -1,42 +1,41 @@
-//! What a user has imported on this node, as long as the cluster's log may not have heard of it.
+//! Tracks recent imports on this node that may not be in the Raft log yet.
 //!
-//! The node drops what isn't assigned to it. What was just imported can't be assigned yet, so it is spared for a
-//! while.
+//! The node garbage-collects whatever is not assigned to it. A fresh import can't be assigned yet, so it gets
+//! a grace period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long the log may take to hear of an import.
+/// How long an import may take to appear in the Raft log.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Names of what was imported, and until when each is spared. Cheap to clone.
+/// Names of recent imports, each with the end of its grace period. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Expected<K>(Arc<Mutex<BTreeMap<K, Instant>>>);
 
 impl<K: Ord + Clone> Expected<K> {
-    /// An empty list.
     pub(crate) fn new() -> Expected<K> {
         Expected(Arc::default())
     }
 
-    /// Adds something that was just imported.
+    /// Protects a fresh import from garbage collection for [`IMPORT_TIMEOUT`].
     pub(crate) fn expect(&self, imported: K) {
         self.expect_within(imported, IMPORT_TIMEOUT);
     }
 
-    /// Adds something of which the log may take so long to hear.
+    /// Protects a fresh import from garbage collection for `timeout`.
     pub(crate) fn expect_within(&self, imported: K, timeout: Duration) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(imported, Instant::now() + timeout);
     }
 
-    /// Removes what the log has heard of, and what it would have heard of by now.
+    /// Drops the imports that have reached the Raft log (`is_known`) or whose grace period has expired.
     pub(crate) fn heard_of(&self, is_known: impl Fn(&K) -> bool) {
         let mut imported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         imported.retain(|key, until| Instant::now() < *until && !is_known(key));
     }
 
-    /// Everything that the log may not have heard of yet.
+    /// All imports that may not be in the Raft log yet.
     pub(crate) fn all(&self) -> BTreeSet<K> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
     }

@@ -1,8 +1,7 @@
-//! The way to the node task for every other part of the agent.
+//! The handle through which the rest of the agent talks to the node actor.
 //!
-//! The node task (`node`) owns what is assigned to this node and what is observed on it. By a [`NodeHandle`]
-//! everybody can read the assignment and tell the node task what has happened. Only the node task changes the
-//! assignment.
+//! The node actor (`node`) owns this node's assignment and observed state. With a [`NodeHandle`], any module
+//! can read the assignment and send events to the actor. Only the actor changes the assignment.
 
 use crate::machine::Place;
 use agent_core::Event;
@@ -14,55 +13,55 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-/// How many messages may wait for the node task.
+/// Capacity of the node actor's mailbox.
 const MESSAGES: usize = 256;
-/// How many warnings may wait for a leader. Further ones are only logged.
+/// Maximum number of warnings queued for the leader. Further warnings are only logged.
 const WARNINGS_MAX: usize = 100;
 
-/// What the node task can be told.
+/// A message to the node actor.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// A session with the leader has begun.
+    /// A session with the leader was established.
     Joined {
-        /// This node's place in the cluster.
+        /// The cluster's address range and this node's address in it.
         place: Place,
-        /// How long a lease lasts, in milliseconds.
         lease_ms: u64,
     },
-    /// The leader has assigned something else to this node.
+    /// The leader sent a new assignment for this node.
     Assigned(Box<Assignment>),
     /// The lease of this node's containers was renewed.
     Renewed,
-    /// Something happened to an instance.
+    /// A lifecycle event of an instance.
     Happened(InstanceId, Event),
-    /// One of an instance's several containers has begun or ended.
+    /// One container of a multi-container instance started or exited.
     Containers(InstanceId),
-    /// The shim of an instance didn't answer before. It answers now, or it is gone.
+    /// The previously unresponsive shim of an instance has responded, or is confirmed dead.
     Found(InstanceId),
-    /// Another node wants to send the task of a migration. The answer is empty if this node isn't prepared for that.
+    /// A source node wants to start a migration's transfer. The reply is `None` if this node is not prepared
+    /// for the migration.
     Receive(MigrationId, NodeName, oneshot::Sender<Option<Incoming>>),
 }
 
-/// The permission to receive a task, given by the node task.
+/// The node actor's permission to receive a migrating task.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     /// The instance that the task becomes on this node.
     pub(crate) id: InstanceId,
     pub(crate) migration: MigrationAssignment,
-    /// Cancelled when the task isn't wanted here any more.
+    /// Cancelled when the task is no longer wanted on this node.
     pub(crate) cancel: CancellationToken,
 }
 
-/// Reaches the node task. Cheap to clone.
+/// Handle for reading the assignment and sending messages to the node actor. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeHandle {
     assignment: watch::Receiver<Arc<Assignment>>,
     messages: mpsc::Sender<Message>,
-    /// The warnings that the leader hasn't been sent yet.
+    /// Warnings not yet sent to the leader.
     warnings: Arc<Mutex<Vec<NodeWarning>>>,
 }
 
-/// The node task's ends of the channels that all handles share.
+/// The node actor's ends of the channels behind [`NodeHandle`].
 #[derive(Debug)]
 pub(crate) struct NodeEnds {
     pub(crate) assignment: watch::Sender<Arc<Assignment>>,
@@ -70,7 +69,7 @@ pub(crate) struct NodeEnds {
 }
 
 impl NodeHandle {
-    /// Makes the channels: a handle for everybody, and the other ends for the node task.
+    /// Creates a handle, and the opposite channel ends for the node actor.
     pub(crate) fn new() -> (NodeHandle, NodeEnds) {
         let (assignment, assigned) = watch::channel(Arc::default());
         let (sender, messages) = mpsc::channel(MESSAGES);
@@ -78,26 +77,27 @@ impl NodeHandle {
         (handle, NodeEnds { assignment, messages })
     }
 
-    /// The assignment that the node task has accepted last.
+    /// The latest assignment that the node actor has accepted.
     pub(crate) fn assignment(&self) -> Arc<Assignment> {
         self.assignment.borrow().clone()
     }
 
-    /// A receiver that wakes at each change of the assignment from now on.
+    /// Subscribes to future changes of the assignment.
     pub(crate) fn watch_assignment(&self) -> watch::Receiver<Arc<Assignment>> {
         let mut assignment = self.assignment.clone();
         assignment.mark_unchanged();
         assignment
     }
 
-    /// The assigned task of an instance. An error if the task was taken from this node, or given to it anew.
+    /// Looks up an instance's task in the assignment. Fails if the task was unassigned, or reassigned with a
+    /// new epoch.
     pub(crate) fn task(&self, id: &InstanceId) -> Result<TaskAssignment> {
         let assignment = self.assignment.borrow();
         let task = assignment.tasks.get(&id.task).filter(|task| task.epoch == id.epoch);
         task.cloned().with_context(|| format!("{id} is no longer assigned"))
     }
 
-    /// Logs a warning, and has the leader record it as an event of this node. `reason` is one word in CamelCase.
+    /// Logs a warning and queues it for the leader to record as a node event. `reason` is one CamelCase word.
     pub(crate) fn warn(&self, reason: &str, message: String) {
         tracing::warn!(reason, "{message}");
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,24 +106,24 @@ impl NodeHandle {
         }
     }
 
-    /// Returns the warnings since the last call.
+    /// Drains the warnings queued for the leader.
     pub(crate) fn take_warnings(&self) -> Vec<NodeWarning> {
         std::mem::take(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Tells the node task something.
+    /// Sends a message to the node actor.
     pub(crate) async fn tell(&self, message: Message) {
-        // The node task ends only with the process.
+        // Sending can't fail: the node actor runs until the process exits.
         let _ = self.messages.send(message).await;
     }
 
-    /// Tells the node task what happened to an instance.
+    /// Sends an instance's lifecycle event to the node actor.
     pub(crate) async fn happened(&self, id: &InstanceId, event: Event) {
         self.tell(Message::Happened(id.clone(), event)).await;
     }
 }
 
-/// Replaces a watched value. Its receivers wake only if the new value differs.
+/// Replaces the value of a watch channel, notifying receivers only if the value changed.
 pub(crate) fn publish<T: PartialEq>(to: &watch::Sender<T>, now: T) {
     to.send_if_modified(|last| {
         let changed = *last != now;

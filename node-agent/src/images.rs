@@ -1,5 +1,5 @@
-//! Keeps the container images that are assigned to this node. Those that it lacks are fetched from other nodes, and
-//! those that nothing needs any more are removed. A registry is asked only when a scheduler orders a pull.
+//! Reconciles the node's image store with its assignment: fetches missing images from other nodes and removes
+//! unused ones. A registry is contacted only when a scheduler requests a pull.
 
 mod layers;
 mod peers;
@@ -25,10 +25,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 
-/// The pause before something that has failed is tried again.
+/// Delay before retrying a failed image fetch, removal or garbage collection.
 const IMAGE_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// The images on this node. Cheap to clone.
+/// Shared handle to the container images on this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Images {
     pub(crate) machine: Machine,
@@ -39,19 +39,19 @@ pub(crate) struct Images {
     pub(crate) expected: Expected<String>,
     /// The images that are being fetched from other nodes.
     fetches: Arc<Mutex<BTreeMap<Digest, Weak<Fetching>>>>,
-    /// Wakes [`keep`] when a pull has ended, which may have left layers of half an image.
+    /// Wakes [`keep`] to collect garbage after a pull, because an aborted pull may leave orphaned layers.
     pull_ended: Arc<Notify>,
 }
 
-/// What all tasks share that wait for the same image.
+/// State shared by all callers that wait for the same image to be fetched.
 #[derive(Debug)]
 struct Fetching {
-    /// One of them fetches, and the others wait for it.
+    /// Lets one caller fetch the image while the others wait.
     turn: Semaphore,
     progress: Progress,
 }
 
-/// Has the store swept when it is dropped.
+/// Triggers garbage collection of the image store when dropped.
 struct Sweep(Arc<Notify>);
 
 impl Drop for Sweep {
@@ -73,12 +73,12 @@ impl Images {
         }
     }
 
-    /// A receiver that wakes when the images in the store change.
+    /// Subscribes to changes of the image store's contents.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<String, ImageReport>> {
         self.kept.subscribe()
     }
 
-    /// How much has arrived of an image that is being fetched from another node.
+    /// Download progress of an image that is being fetched from another node.
     pub(crate) fn progress(&self, digest: &Digest) -> ImageProgress {
         let fetching = self.fetches.lock().get(digest).and_then(Weak::upgrade);
         fetching.map(|fetching| fetching.progress.now()).unwrap_or_default()
@@ -98,11 +98,11 @@ impl Images {
     }
 }
 
-/// Fetches and removes images as the assignment says, as long as the agent runs.
+/// Fetches and removes images to match the assignment. Runs for the lifetime of the agent.
 pub(crate) async fn keep(images: Images) {
     refresh(&images).await;
     let mut assignment = images.node.watch_assignment();
-    // An agent that was killed may have left files that no image needs.
+    // A killed agent may have left unreferenced files behind.
     let mut littered = true;
     loop {
         let assigned: Vec<_> = assignment.borrow_and_update().images.values().cloned().collect();
@@ -112,7 +112,7 @@ pub(crate) async fn keep(images: Images) {
         images.expected.heard_of(|image| known.contains(image));
         for image in wanted {
             if let Err(error) = ensure(&images, &image).await {
-                tracing::warn!(image = image.reference, "fetch the image: {error:#}");
+                tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
                 (missed, littered) = (true, true);
             }
         }
@@ -120,7 +120,7 @@ pub(crate) async fn keep(images: Images) {
             if images.expected.all().contains(&image.reference) {
                 missed = true;
             } else if let Err(error) = forget(&images, image).await {
-                tracing::warn!(image = image.reference, "remove the image: {error:#}");
+                tracing::warn!(image = image.reference, "failed to remove image: {error:#}");
                 missed = true;
             } else {
                 littered = true;
@@ -131,10 +131,10 @@ pub(crate) async fn keep(images: Images) {
             missed |= littered;
         }
         tokio::select! {
-            // If the pause ends first, the change is still there when it is asked for again.
+            // Cancel-safe: an assignment change stays pending if the retry delay fires first.
             changed = assignment.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(IMAGE_RETRY_PAUSE), if missed => {}
-            // A notification that isn't taken stays for the next round.
+            // Cancel-safe: an unconsumed notification is kept for the next iteration.
             () = images.pull_ended.notified() => {
                 refresh(&images).await;
                 littered = true;
@@ -143,11 +143,11 @@ pub(crate) async fn keep(images: Images) {
     }
 }
 
-/// Looks what is in the store, and tells the leader.
+/// Lists the image store and publishes the result for the leader session to report.
 pub(crate) async fn refresh(images: &Images) {
     match images.machine.blocking(list).await {
         Ok(kept) => publish(&images.kept, kept),
-        Err(error) => tracing::error!("list the images: {error:#}"),
+        Err(error) => tracing::error!("failed to list images: {error:#}"),
     }
 }
 
@@ -165,8 +165,7 @@ fn list(machine: &Machine) -> Result<BTreeMap<String, ImageReport>> {
     Ok(kept)
 }
 
-/// Fetches and unpacks a task's image, unless that was done before. Returns the directories of its layers, the lowest
-/// first.
+/// Fetches and unpacks a task's image if necessary. Returns its layer directories, lowest layer first.
 pub(crate) async fn layers(
     images: &Images,
     image: Option<&ImageAssignment>,
@@ -174,7 +173,7 @@ pub(crate) async fn layers(
 ) -> Result<Vec<PathBuf>> {
     let image = image.with_context(|| {
         let name = dray_model::image::name(name);
-        format!("no node has image {name} any more: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
+        format!("image {name} not found on any node: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
     })?;
     let digest = ensure(images, image).await?;
     let name = image.reference.clone();
@@ -182,12 +181,12 @@ pub(crate) async fn layers(
         .machine
         .blocking(move |machine| {
             let image = machine.images.image(&digest)?;
-            machine.images.stack(&image, &machine.bounds.image).with_context(|| format!("unpack {name}"))
+            machine.images.stack(&image, &machine.bounds.image).with_context(|| format!("failed to unpack image {name}"))
         })
         .await
 }
 
-/// Fetches an image from another node, unless it is here.
+/// Fetches an image from another node, unless the local store already has it.
 async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     let reference: Reference = image.reference.parse()?;
     let digest: Digest = image.digest.parse()?;
@@ -197,7 +196,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     let fetching = images.fetching(&digest);
     let _turn = fetching.turn.acquire().await?;
     if is_here(images, &reference, &digest).await? {
-        // The one who fetched the image may have been cancelled before it told the leader.
+        // The caller that fetched the image may have been cancelled before reporting it to the leader.
         refresh(images).await;
         return Ok(digest);
     }
@@ -206,7 +205,7 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         match peers::fetch(images, &holder.to_string(), &reference.pinned(&digest), &fetching.progress).await
         {
             Ok(()) => {
-                tracing::info!(image = %reference, %holder, "fetched the image");
+                tracing::info!(image = %reference, %holder, "fetched image");
                 refresh(images).await;
                 return Ok(digest);
             }
@@ -214,13 +213,13 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
         }
     }
     match failures.is_empty() {
-        true => bail!("no node that is up has image {reference}"),
-        false => bail!("fetch image {reference}: {}", failures.join("; ")),
+        true => bail!("no available node has image {reference}"),
+        false => bail!("failed to fetch image {reference}: {}", failures.join("; ")),
     }
 }
 
-/// Whether the image is on this node. If it is there under another name only, it gets this one, too. Names without a
-/// digest are given by imports alone.
+/// Whether the image is in the local store. An image stored only under another name also gets this pinned
+/// reference. Only imports create names without a digest.
 async fn is_here(images: &Images, reference: &Reference, digest: &Digest) -> Result<bool> {
     let (pinned, wanted) = (reference.pinned(digest), digest.clone());
     let (known, named) = images
@@ -236,12 +235,12 @@ async fn is_here(images: &Images, reference: &Reference, digest: &Digest) -> Res
     Ok(known || named)
 }
 
-/// Whether the assignment still says that nothing needs the image.
+/// Whether the current assignment still marks the image as unused.
 fn is_surplus(images: &Images, image: &ImageAssignment) -> bool {
     images.node.assignment().images.get(&image.reference).is_some_and(|image| image.surplus)
 }
 
-/// Takes a name from an image. What no named image needs is removed by [`sweep`].
+/// Removes a name from an image. [`sweep`] deletes the files once no named image references them.
 async fn forget(images: &Images, image: &ImageAssignment) -> Result<()> {
     let (reference, digest) = (image.reference.parse()?, image.digest.parse()?);
     images.machine.blocking(move |machine| Ok(machine.images.remove(&reference, &digest)?)).await?;
@@ -249,7 +248,8 @@ async fn forget(images: &Images, image: &ImageAssignment) -> Result<()> {
     Ok(())
 }
 
-/// Removes the files that no image needs any more. Returns false if that has to be tried again later.
+/// Deletes the blobs and layers that no image references. Returns false if the collection must be retried
+/// later.
 pub(crate) async fn sweep(images: &Images) -> bool {
     match images.machine.blocking(|machine| Ok(machine.images.collect_garbage()?)).await {
         Ok(Collected { blobs, layers, blob_bytes }) => {
@@ -258,13 +258,13 @@ pub(crate) async fn sweep(images: &Images) -> bool {
                     blobs = blobs.len(),
                     layers = layers.len(),
                     blob_bytes,
-                    "removed files that no image needs"
+                    "removed unreferenced image files"
                 );
             }
             true
         }
         Err(error) => {
-            tracing::debug!("remove files that no image needs: {error:#}");
+            tracing::debug!("failed to remove unreferenced image files: {error:#}");
             false
         }
     }

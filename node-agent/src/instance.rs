@@ -1,7 +1,7 @@
-//! What there is of an instance on this machine: its shim, its files, its logs and its volumes.
+//! An instance's local resources: its shim, files, logs and volumes.
 //!
-//! An instance is a task at an epoch on this node (`redis-0@3`). These functions only find and remove things. What
-//! runs, and what moves, is the business of `life`, `send` and `receive`.
+//! An instance is a task at a given epoch on this node (`redis-0@3`). This module only locates and removes
+//! resources. Running and migrating containers is the job of `life`, `send` and `receive`.
 
 mod dump;
 mod generation;

@@ -1,4 +1,4 @@
-//! This agent's side of the leading scheduler: the session with it, and the leases of containers while there is no
+//! The agent's connection to the leading scheduler: the session, and lease extension while the cluster has no
 //! leader.
 
 mod outage;
@@ -20,28 +20,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Everything that the leader is told. A session reports each change.
+/// The node state that a session watches and reports to the leader on every change.
 #[derive(Debug, Clone)]
 pub(crate) struct News {
     /// The state of tasks, migrations and checkpoints on this node.
     pub(crate) reports: watch::Receiver<Arc<Reports>>,
     /// The images on this node, by reference.
     pub(crate) images: watch::Receiver<BTreeMap<String, ImageReport>>,
-    /// The checkpoints' files on this node, with their digests.
+    /// The checkpoint files on this node, with their digests.
     pub(crate) checkpoints: watch::Receiver<BTreeMap<CheckpointName, String>>,
-    /// How far the moves from and to this node have come.
+    /// Transfer progress of migrations from and to this node.
     pub(crate) transfers: watch::Receiver<BTreeMap<MigrationId, Watched>>,
-    /// The volumes that this node has removed, as it was told.
+    /// The volumes that this node has deleted at the leader's request.
     pub(crate) discarded_volumes: watch::Receiver<BTreeSet<VolumeDir>>,
-    /// How the last update of each replica ended.
+    /// The outcome of the latest replication to each volume replica.
     pub(crate) copied_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
-    /// Whether the disk is nearly full, once that is known.
+    /// Whether the node is under disk pressure. `None` until first measured.
     pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
-    /// What the tasks have used. A session adds the histories of tasks that have migrated here.
+    /// Resource usage history of the tasks. The session adds the histories of tasks that have migrated to
+    /// this node.
     pub(crate) usage: watch::Sender<UsageHistories>,
 }
 
-/// The parts of the agent that a session works with.
+/// The parts of the agent that a leader session needs.
 #[derive(Debug, Clone)]
 pub(crate) struct Agent {
     pub(crate) machine: Machine,

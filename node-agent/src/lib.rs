@@ -1,8 +1,8 @@
-//! Dray's node agent: runs and moves the containers assigned to one machine.
+//! Dray's node agent: runs and live-migrates the containers assigned to one machine.
 //!
-//! One async task, the *node task* ([`node`]), owns what is assigned to this machine and what is observed on it. It
-//! decides by `agent-core` what to do next, and has [`life`], [`send`] and [`receive`] do it. They tell the node task
-//! what came of it. Containers outlive this process: an agent that is started anew finds them again.
+//! One async task, the *node actor* ([`node`]), owns this machine's assignment and observed state. It uses
+//! `agent-core` to decide what to do next and delegates the work to [`life`], [`send`] and [`receive`], which
+//! report the results back as events. Containers outlive this process: a restarted agent adopts them.
 //!
 //! ```text
 //! scheduler --assignment--> leader --> node --actions--> life, send, receive -->  runtime, image, network, checkpoint
@@ -11,34 +11,35 @@
 //!
 //! # Modules
 //!
-//! Each file and folder in `src` is a room. A room uses only those below it in this list; `tests/rooms` checks that.
+//! The modules in `src` are layered. Each may use only those below it in this list, which `tests/rooms`
+//! enforces.
 //!
 //! ```text
-//! leader      the session with the leading scheduler; leases while there is no leader
-//! serve       everything that other agents and the schedulers may ask of this agent
-//! node        the node task: what is assigned, what is observed, and what to do about it
-//! receive     the second half of a move: receives a container, restores it, lets it run
-//! life        makes, starts, watches, stops and removes containers
-//! send        the first half of a move: copies a container, freezes it, sends it; also takes checkpoints
-//! probe       asks containers whether they work
-//! usage       measures what tasks use, for the balancer
-//! checkpoint  the checkpoints' files: their format, and which of them this node keeps
-//! images      which container images this node keeps; pulls from registries, and pushes to them
-//! secrets     gives containers their secrets and configurations
-//! volumes     removes volumes, and keeps second copies of them
-//! names       answers containers that ask for names
-//! places      finds out where the addresses are that containers here want to reach
-//! expected    what was imported here, and the cluster may not have heard of yet
-//! reach       tells the kernel who reaches whom: packet filter, service addresses, published ports
-//! catalog     what this node knows of all workloads
-//! instance    what there is of an instance on this machine: shim, files, logs, volumes
-//! transfer    the bytes of a move on their way
-//! contact     when the agent was last in touch with a leader, and until when containers may run by that
-//! handle      the way to the node task for every other room
+//! leader      the session with the leading scheduler; lease extension while there is no leader
+//! serve       the gRPC services that other agents and the schedulers call
+//! node        the node actor: reconciles the observed state with the assignment
+//! receive     migration target: receives, restores and resumes a container
+//! life        creates, starts, watches, stops and removes containers
+//! send        migration source: pre-copies, freezes and sends a container; also takes checkpoints
+//! probe       container health checks
+//! usage       measures the tasks' resource usage for the load balancer
+//! checkpoint  the checkpoint file format, and this node's checkpoint store
+//! images      this node's container images; registry pulls and pushes
+//! secrets     provides secrets and configs to containers
+//! volumes     deletes and replicates volumes
+//! names       the DNS server for containers
+//! places      resolves the IP addresses that local containers contact to the nodes that host them
+//! expected    recent imports that may not be in the Raft log yet
+//! reach       programs the kernel's firewall, service IPs and published ports
+//! catalog     this node's copy of the workload catalog
+//! instance    an instance's local resources: shim, files, logs, volumes
+//! transfer    the data streams of a migration
+//! contact     the last contact with a leader, and the resulting lease
+//! handle      the handle through which other modules talk to the node actor
 //! machine     configuration, runtime, cgroups, image store, CRIU, network
-//! failpoint   switches by which tests break the agent at a known place
-//! clock       the time of day, and a stopwatch
-//! telemetry   the agent's own log
+//! failpoint   fault injection for tests
+//! clock       wall-clock time, and a stopwatch
+//! telemetry   the agent's logging setup
 //! ```
 
 mod catalog;
@@ -95,27 +96,27 @@ use volumes::Volumes;
     after_help = "Example:\n  dray-node-agent --config /etc/dray/node-agent.toml"
 )]
 pub struct Options {
-    /// The configuration file (TOML).
+    /// Path to the configuration file (TOML).
     #[arg(long, value_name = "FILE", default_value = "/etc/dray/node-agent.toml")]
     pub config: PathBuf,
 }
 
-/// Runs the agent until it is told to end. Its containers go on without it.
+/// Runs the agent until it receives SIGTERM or SIGINT. Containers keep running after it exits.
 ///
 /// # Errors
-/// The configuration is wrong, or the machine lacks something vital.
+/// Fails if the configuration is invalid or the machine lacks a required feature.
 pub fn run(options: &Options) -> Result<()> {
     let config = Config::load(&options.config)?;
-    // A core dump would hold secrets, and memory of the tasks that have moved.
-    nix::sys::prctl::set_dumpable(false).context("forbid core dumps")?;
+    // A core dump would contain secrets and the memory of migrated tasks.
+    nix::sys::prctl::set_dumpable(false).context("failed to disable core dumps")?;
     dray_proto::tls::install_crypto();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
-        .context("start the runtime")?;
+        .context("failed to start the async runtime")?;
     let ended = runtime.block_on(serve(config));
-    // Some threads wait for containers, which go on. The agent doesn't wait for these threads.
+    // Don't wait for blocking threads: some wait for containers, which keep running.
     runtime.shutdown_background();
     ended
 }
@@ -132,7 +133,7 @@ async fn serve(config: Config) -> Result<()> {
     let reach = Reach::new(&catalog);
     let life = Life::new(&contact, &images, &source, &reach);
     let target = Target::new(&life, &checkpoints, &transfers);
-    tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "start");
+    tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
     let turns = Turns::default();
     let examiner = Examiner::new(&machine, &node, &turns);
     let updating = life.secrets.clone().keep(node.clone());
@@ -170,7 +171,8 @@ async fn serve(config: Config) -> Result<()> {
         turns,
     };
     tokio::select! {
-        // Each of these runs as long as the agent. When one ends, the others are dropped, and the agent ends.
+        // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the
+        // agent exits.
         ended = task.run() => ended,
         ended = finding => ended,
         ended = naming => ended,
@@ -190,15 +192,15 @@ async fn serve(config: Config) -> Result<()> {
     }
 }
 
-/// Waits until somebody sends SIGTERM or SIGINT.
+/// Waits for SIGTERM or SIGINT.
 async fn terminated() -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
-    tracing::info!("end; the containers go on");
+    tracing::info!("shutting down; containers keep running");
     Ok(())
 }

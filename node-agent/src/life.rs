@@ -1,4 +1,4 @@
-//! The life of containers: makes, starts, watches, stops and removes them.
+//! Container lifecycle: creates, starts, watches, stops and removes containers.
 
 mod adjust;
 mod bounded;
@@ -42,7 +42,7 @@ use dray_model::ids::InstanceId;
 use std::sync::Arc;
 use tokio_util::task::TaskTracker;
 
-/// What makes and removes containers. Cheap to clone.
+/// Shared state for creating, starting, stopping and removing containers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Life {
     pub(crate) machine: Machine,
@@ -50,15 +50,15 @@ pub(crate) struct Life {
     contact: Arc<Contact>,
     images: Images,
     pub(crate) secrets: Secrets,
-    /// Asked to let go of a frozen container before that is removed.
+    /// The migration source, which must release a frozen container before the container is removed.
     source: Source,
-    /// Says when a container may be connected.
+    /// Signals when the firewall covers a container, so that its network can be connected.
     reach: Reach,
-    /// The threads that make something for an instance.
+    /// Tracks the blocking threads that create resources for each instance.
     pub(crate) making: Registry<TaskTracker>,
-    /// The instances whose main container has exited, and whose sidecars this agent has left running and still watches.
+    /// Instances whose main container has exited while this agent keeps their sidecars running and watched.
     survivors: Registry<()>,
-    /// The packets of containers that have been restored and don't run yet.
+    /// Packets buffered for containers that are restored but not yet resumed.
     pub(crate) packets: Registry<Packets>,
 }
 
@@ -78,14 +78,14 @@ impl Life {
         }
     }
 
-    /// Makes something for an instance, on a thread of its own. The instance isn't removed before that thread has
-    /// ended.
+    /// Runs blocking work that creates resources for an instance. Removal of the instance waits for the work
+    /// to finish.
     pub(crate) async fn make<T, F>(&self, id: &InstanceId, work: F) -> Result<T>
     where
         T: Send + 'static,
         F: FnOnce(&Machine) -> Result<T> + Send + 'static,
     {
         let machine = self.machine.clone();
-        self.making.begin(id, move || work(&machine)).await.context("a worker panicked")?
+        self.making.begin(id, move || work(&machine)).await.context("worker thread panicked")?
     }
 }

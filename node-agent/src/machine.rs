@@ -1,6 +1,6 @@
-//! What this machine has for running and moving containers: configuration, certificates, the container runtime,
-//! cgroups, images, CRIU and the network. Nothing of what is going on is kept here: that belongs to the part of the
-//! agent that does it.
+//! The machine's facilities for running and migrating containers: configuration, certificates, container
+//! runtime, cgroups, image store, CRIU and network. State of ongoing operations is not kept here, but in the
+//! modules that perform them.
 
 mod about;
 mod bounds;
@@ -32,7 +32,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// The machine's facilities. Cheap to clone.
+/// Shared handle to the machine's [`Facilities`]. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Machine(Arc<Facilities>);
 
@@ -45,18 +45,18 @@ pub(crate) struct Facilities {
     pub(crate) runtime: Runtime,
     pub(crate) cgroups: CgroupRoot,
     pub(crate) images: ImageStore,
-    /// Missing if no CRIU works here: then nothing can move to or from this machine.
+    /// `None` if no usable CRIU is installed, in which case tasks can't migrate to or from this node.
     pub(crate) criu: Option<Criu>,
     network: OnceCell<(Place, NodeNetwork)>,
 }
 
-/// This node's place in the cluster's network. The leader gives it when the node joins for the first time; it never
-/// changes.
+/// This node's addressing in the cluster's overlay network. The leader assigns it when the node first joins,
+/// and it never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Place {
     /// The cluster's address range.
     pub(crate) cidr: ClusterCidr,
-    /// The node's own address in it.
+    /// The node's own IP address within `cidr`.
     pub(crate) overlay_ip: Ipv4Addr,
 }
 
@@ -68,7 +68,7 @@ impl std::ops::Deref for Machine {
 }
 
 impl Machine {
-    /// Opens everything that needs no scheduler.
+    /// Initializes all facilities that don't depend on a scheduler.
     pub(crate) async fn open(config: Config) -> Result<Machine> {
         format::ensure_supported(&config.data_dir)?;
         let dir = |name: &str| config.data_dir.join(name);
@@ -77,14 +77,15 @@ impl Machine {
         searchable_dir(&run_dir)?;
         private_dir(&dir("previous"))?;
         private_dir(&dir("volumes"))?;
-        // The shim of a container that is to arrive has mounts of its own by the time when its volumes are mounted.
+        // An incoming container's shim already has its own mount namespace when its volumes are mounted, so
+        // the mounts must propagate.
         share_mounts(&dir("volumes"))?;
         let (criu, version) = criu::find(&config.allow_untested_criu).unzip();
-        let cgroups = CgroupRoot::discover(&config.cgroup).context("find the cgroups")?;
-        cgroups.ensure().context("make the agent's cgroup")?;
+        let cgroups = CgroupRoot::discover(&config.cgroup).context("failed to discover the cgroup hierarchies")?;
+        cgroups.ensure().context("failed to create the agent's cgroup")?;
         if let Err(error) = cgroups.cgroup().confine_devices() {
             tracing::warn!(
-                "keep containers from devices by a cgroup; now only their mounts do that: {:#}",
+                "failed to restrict device access by cgroup; only the containers' mounts restrict it now: {:#}",
                 anyhow!(error)
             );
         }
@@ -97,7 +98,7 @@ impl Machine {
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
         if is_encrypted {
             let encrypted = ensure_encryption(config.underlay_ip, config.vxlan.port).await;
-            about.capabilities.public_key = encrypted.context("encrypt what tasks send to other nodes")?;
+            about.capabilities.public_key = encrypted.context("failed to set up WireGuard encryption between nodes")?;
         }
         Ok(Machine(Arc::new(Facilities {
             about,
@@ -105,7 +106,7 @@ impl Machine {
             runtime: Runtime::new(dir("containers"), run_dir)?,
             cgroups,
             images: ImageStore::open(dir("images"))
-                .context("open the image store")?
+                .context("failed to open the image store")?
                 .with_reserve(bounds.reserve.bytes),
             bounds,
             criu,
@@ -114,7 +115,8 @@ impl Machine {
         })))
     }
 
-    /// Makes the node's network, once the node's place in the cluster is known. May be repeated with the same place.
+    /// Sets up the node's network with the addressing assigned by the leader. Idempotent; fails if the
+    /// addressing has changed.
     pub(crate) async fn join(&self, place: Place) -> Result<()> {
         let spec = NodeSpec {
             overlay: ipnet::Ipv4Net::new(place.overlay_ip, place.cidr.prefix_len())?,
@@ -129,65 +131,66 @@ impl Machine {
             ids::check(self.config.first_id, place.cidr)?;
             anyhow::Ok((place, NodeNetwork::ensure(spec).await?))
         };
-        let (joined, _) = self.network.get_or_try_init(make).await.context("make the node's network")?;
+        let (joined, _) = self.network.get_or_try_init(make).await.context("failed to set up the node's network")?;
         anyhow::ensure!(
             *joined == place,
-            "the cluster gave this node another address: start the agent again"
+            "the cluster assigned this node a different address: restart the agent"
         );
         Ok(())
     }
 
-    /// The CPU that all containers together are limited to, if `[capacity]` offers less than the machine has.
+    /// The combined CPU limit of all containers in millicores, if `[capacity]` is less than the machine has.
     pub(crate) fn cpu_limit_millis(&self) -> Option<u64> {
         Some(self.about.capacity.cpu_millis)
             .filter(|millis| *millis < u64::from(self.about.capabilities.cpus) * 1000)
     }
 
-    /// The node's network. An error before the node has joined its cluster.
+    /// The node's network. Fails until the node has joined its cluster.
     pub(crate) fn network(&self) -> Result<&NodeNetwork> {
         Ok(&self.joined()?.1)
     }
 
-    /// The user id, and the group id, that the root of a task's container has on every node. It follows from the
-    /// task's address.
+    /// The host UID and GID of root in a task's containers. It is derived from the task's IP address, so it
+    /// is the same on every node.
     pub(crate) fn root_id(&self, ip: Ipv4Addr) -> Result<u32> {
         let (place, _) = self.joined()?;
         let base = place.cidr.id_base(ip).map(|base| base - ID_RANGE + self.config.first_id);
-        base.context("the task's address is outside of the cluster's range")
+        base.context("the task's IP address is outside the cluster CIDR")
     }
 
     fn joined(&self) -> Result<&(Place, NodeNetwork)> {
         self.network.get().context("this node has not joined its cluster yet")
     }
 
-    /// Runs work that blocks on a thread of its own, so that it doesn't hold up the async threads.
+    /// Runs blocking work on tokio's blocking thread pool, so that it doesn't stall the async workers.
     pub(crate) async fn blocking<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,
         F: FnOnce(&Machine) -> Result<T> + Send + 'static,
     {
         let machine = self.clone();
-        tokio::task::spawn_blocking(move || work(&machine)).await.context("a worker panicked")?
+        tokio::task::spawn_blocking(move || work(&machine)).await.context("worker thread panicked")?
     }
 }
 
-/// Makes a directory that the users of containers may pass through but not list.
+/// Creates a directory that container users can traverse but not list (mode 0711).
 pub(crate) fn searchable_dir(path: &Path) -> Result<()> {
     make_dir(path, 0o711)
 }
 
-/// Makes a directory that only root may enter, whatever the modes of what is in it.
+/// Creates a directory that only root can enter (mode 0700), regardless of the modes of its contents.
 pub(crate) fn private_dir(path: &Path) -> Result<()> {
     make_dir(path, 0o700)
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<()> {
-    std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
+    std::fs::create_dir_all(path).with_context(|| format!("failed to create {}", path.display()))?;
     let mode = std::fs::Permissions::from_mode(mode);
-    std::fs::set_permissions(path, mode).with_context(|| format!("set the mode of {}", path.display()))
+    std::fs::set_permissions(path, mode).with_context(|| format!("failed to set the mode of {}", path.display()))
 }
 
-/// Lets what is mounted below a directory appear in the mount namespaces that are copied from this one, too.
+/// Makes `dir` a shared mount, so that later mounts below it propagate to mount namespaces copied from this
+/// one.
 fn share_mounts(dir: &Path) -> Result<()> {
     let share = || {
         if !is_mount_point(dir)? {
@@ -195,16 +198,15 @@ fn share_mounts(dir: &Path) -> Result<()> {
         }
         mount_change(dir, MountPropagationFlags::SHARED)
     };
-    share().with_context(|| format!("share the mounts below {}", dir.display()))
+    share().with_context(|| format!("failed to make {} a shared mount", dir.display()))
 }
 
-/// Whether something is mounted at a directory.
 pub(crate) fn is_mount_point(dir: &Path) -> rustix::io::Result<bool> {
     let about = statx(CWD, dir, AtFlags::empty(), StatxFlags::BASIC_STATS)?;
     Ok(about.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// Names the cgroup interfaces that the machine uses.
+/// The machine's cgroup layout: `v1`, `v2` or `hybrid`.
 fn layout(cgroups: &CgroupRoot) -> &'static str {
     let versions = cgroups.cgroup().hierarchies.iter().map(|hierarchy| hierarchy.version);
     let (v1, v2): (Vec<_>, Vec<_>) = versions.partition(|version| *version == Version::V1);

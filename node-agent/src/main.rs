@@ -5,8 +5,8 @@ use dray_node_agent::{Options, run, telemetry};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    // This program is also the shim and the first process of each container. These must stay single-threaded, so they
-    // are started before anything else.
+    // This binary also serves as each container's shim and init process. Both must stay single-threaded, so
+    // dispatch to them before anything else.
     if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
         return code;
     }

@@ -1,11 +1,12 @@
-//! Answers containers that ask for names (DNS).
+//! The DNS server for containers.
 //!
-//! Each node answers at the same address, so that a container's `resolv.conf` stays true when the container moves. Names of the
-//! cluster come from the catalog; all others are asked of the node's own resolvers.
+//! Every node serves DNS at the same IP address, so a container's `resolv.conf` stays valid after a
+//! migration. Cluster names are resolved from the catalog; all other queries are forwarded to the node's
+//! upstream resolvers.
 //!
 //! ```text
-//! container --question--> answer: shop, shop-0, tasks.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
-//!                            '--any other name--> forward: the servers in the node's /etc/resolv.conf
+//! container --query--> answer: shop, shop-0, tasks.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
+//!                         '--any other name--> forward: the servers in the node's /etc/resolv.conf
 //! ```
 
 mod answer;
@@ -28,16 +29,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 use tokio::net::{TcpListener, UdpSocket};
 
-/// The port for questions.
 const PORT: u16 = 53;
-/// How long a connection may be silent.
+/// Idle timeout of a DNS-over-TCP connection.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Room for answers that a connection hasn't taken yet, in messages.
+/// Maximum number of responses buffered per DNS-over-TCP connection.
 const TCP_ANSWERS: usize = 32;
-/// The pause before the port is tried again when something else has it.
+/// Delay before retrying to bind the DNS port, for example because another process uses it.
 const BIND_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Answers for ever.
+/// Serves DNS for the lifetime of the agent.
 pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
     node.watch_assignment().wait_for(|_| machine.network().is_ok()).await?;
     let spec = machine.network()?.spec();
@@ -47,7 +47,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -
             Ok(sockets) => break sockets,
             Err(error) => {
                 tracing::error!(
-                    "containers on this node can't look up names, because {} can't be used: {error}",
+                    "DNS is unavailable to containers on this node: failed to bind {}: {error}",
                     spec.resolver
                 );
                 tokio::time::sleep(BIND_RETRY_PAUSE).await;
@@ -57,14 +57,14 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -
     let mut server = Server::new(Names { catalog, node, ranges, forwarder: Forwarder::default() });
     server.register_socket(udp);
     server.register_listener(tcp, TCP_TIMEOUT, TCP_ANSWERS);
-    server.block_until_done().await.map_err(|error| anyhow!("{error}")).context("answer questions for names")
+    server.block_until_done().await.map_err(|error| anyhow!("{error}")).context("DNS server failed")
 }
 
 async fn bind(address: Ipv4Addr) -> std::io::Result<(UdpSocket, TcpListener)> {
     Ok((UdpSocket::bind((address, PORT)).await?, TcpListener::bind((address, PORT)).await?))
 }
 
-/// Handles questions.
+/// Handles containers' DNS queries.
 struct Names {
     catalog: Catalog,
     node: NodeHandle,
@@ -87,7 +87,7 @@ impl RequestHandler for Names {
         let response = builder.build(metadata, &records, [], [], []);
         let sent = to.send_response(response).await;
         sent.unwrap_or_else(|error| {
-            tracing::debug!(client = %request.src(), "answer a question for a name: {error}");
+            tracing::debug!(client = %request.src(), "failed to send DNS response: {error}");
             let header = hickory_proto::op::Header { metadata, counts: Default::default() };
             header.into()
         })
@@ -95,14 +95,14 @@ impl RequestHandler for Names {
 }
 
 impl Names {
-    /// Whether a client is a task that may send nothing to the outside.
+    /// Whether the client is a task whose network policy denies all egress.
     fn is_sealed(&self, client: IpAddr) -> bool {
         let assignment = self.node.assignment();
         let mut tasks = assignment.tasks.values();
         tasks.any(|task| task.ip == client && task.network.egress == Egress::None)
     }
 
-    /// Answers from the `hostAliases` of the task that asks, if they have the name.
+    /// Resolves a name from the `hostAliases` of the querying task, if they contain it.
     fn ask_hosts(&self, client: IpAddr, name: &str, kind: RecordType) -> Option<Answer> {
         let assignment = self.node.assignment();
         let task = assignment.tasks.values().find(|task| task.ip == client)?;
@@ -120,7 +120,7 @@ impl Names {
                 (ResponseCode::NoError, records.into_iter().map(record).collect())
             }
             Answer::Unknown => (ResponseCode::NXDomain, Vec::new()),
-            // A name can carry data to whoever is asked for it.
+            // Don't forward: a queried name could be used to exfiltrate data.
             Answer::Elsewhere if self.is_sealed(request.src().ip()) => (ResponseCode::NXDomain, Vec::new()),
             Answer::Elsewhere => self.forwarder.ask(request.src().ip(), name.into(), kind).await,
         }

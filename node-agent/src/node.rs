@@ -1,7 +1,7 @@
-//! The node task: the only owner of what is assigned to this node, and of what is observed on it.
+//! The node actor: the sole owner of this node's assignment (desired state) and observed state.
 //!
 //! ```text
-//! message -> take in -> (ledger) -> reconcile -> begin actions -> reports
+//! message -> handle -> (persist assignment) -> reconcile -> spawn actions -> publish reports
 //! ```
 
 mod adopt;
@@ -29,13 +29,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The pause before the ledger is written again if it couldn't be written, in milliseconds.
+/// Delay in milliseconds before retrying a failed write of the persisted assignment.
 const LEDGER_RETRY_MS: u64 = 1_000;
 
-/// The pause after the log position was synced to the disk. Assignments change many times per second during a migration.
+/// Minimum interval between syncs of the log position to disk. Assignments change many times per second
+/// during a migration.
 const POSITION_SYNC_PAUSE: Duration = Duration::from_secs(2);
 
-/// The state of the node task.
+/// The actor that reconciles this node's observed state with its assignment.
 #[derive(Debug)]
 pub(crate) struct Node {
     machine: Machine,
@@ -44,16 +45,16 @@ pub(crate) struct Node {
     ends: NodeEnds,
     page: Page,
     observed: Observed,
-    /// By instance: cancelled to end the action that is under way for it.
+    /// Cancellation token of each instance's running action.
     cancels: BTreeMap<InstanceId, CancellationToken>,
-    /// When to write the ledger again. Set only if it couldn't be written.
+    /// When to retry persisting the assignment. Set only after a failed write.
     ledger_due_ms: Option<u64>,
     reports: watch::Sender<Arc<Reports>>,
     runs: watch::Sender<BTreeSet<Run>>,
 }
 
 impl Node {
-    /// Reads the ledger, and looks at every container that an earlier agent has left.
+    /// Loads the persisted assignment and adopts the containers left by a previous agent process.
     pub(crate) async fn restore(parts: Parts, ends: NodeEnds, contact: &Contact) -> Result<Node> {
         let machine = parts.life.machine.clone();
         let ledger = Ledger::open(machine.config.data_dir.join("ledger"), machine.config.run_dir.clone())?;
@@ -64,7 +65,7 @@ impl Node {
         contact.remember(Duration::from_millis(page.standing.lease_ms));
         ends.assignment.send_replace(Arc::new(page.assignment.clone()));
         if let Err(error) = machine.blocking(thaw_all).await {
-            tracing::error!("let containers write to their volumes again: {error:#}");
+            tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
         }
         if let Err(error) = machine.blocking(|_| Ok(container_volume::remove_stale_traces()?)).await {
             tracing::warn!("failed to remove the trace instances of an earlier agent: {error:#}");
@@ -86,17 +87,17 @@ impl Node {
         })
     }
 
-    /// The state of tasks, migrations and checkpoints, for the session with the leader.
+    /// Subscribes to the state of tasks, migrations and checkpoints, which the leader session reports.
     pub(crate) fn reports(&self) -> watch::Receiver<Arc<Reports>> {
         self.reports.subscribe()
     }
 
-    /// The containers that are to be asked whether they work.
+    /// Subscribes to the set of running containers that need health checks.
     pub(crate) fn runs(&self) -> watch::Receiver<BTreeSet<Run>> {
         self.runs.subscribe()
     }
 
-    /// Runs the node task as long as the agent runs.
+    /// Runs the node actor for the lifetime of the agent.
     pub(crate) async fn run(mut self) -> Result<()> {
         tokio::spawn(sync_positions(
             self.machine.clone(),
@@ -109,8 +110,8 @@ impl Node {
             }
             let wake = self.act().into_iter().chain(self.ledger_due_ms).min();
             let message = tokio::select! {
-                // Nothing is lost when the other arm is faster: a message stays in the queue, and the time to wake is
-                // computed again.
+                // Both arms are cancel-safe: a message stays in the queue, and the wake-up time is
+                // recomputed.
                 message = self.ends.messages.recv() => message,
                 () = sleep_until(wake) => continue,
             };
@@ -123,7 +124,8 @@ impl Node {
         match message {
             Message::Joined { place, lease_ms } => {
                 self.page.standing = Standing { place: Some(place), lease_ms };
-                // First: an agent that has another place already ends, and takes the new one when it starts again.
+                // Persist first: if the addressing has changed, joining fails and the agent exits, then uses
+                // the new addressing on restart.
                 self.write_ledger().await;
                 self.machine.join(place).await?;
             }
@@ -132,19 +134,19 @@ impl Node {
             Message::Containers(id) => self.see_containers(&id),
             Message::Found(id) => self.look(id).await,
             Message::Happened(id, event) => {
-                tracing::debug!(instance = %id, ?event, "happened");
+                tracing::debug!(instance = %id, ?event, "instance event");
                 self.observed.observe(&id, event, unix_ms());
                 self.see_containers(&id);
             }
             Message::Receive(migration, source, reply) => {
-                // If the other node has given up, nobody waits for the answer.
+                // The reply has no receiver if the source node has disconnected.
                 let _ = reply.send(self.receive(migration, &source));
             }
         }
         Ok(())
     }
 
-    /// Looks at the containers of a task that has several.
+    /// Refreshes the container statuses of a multi-container instance.
     fn see_containers(&mut self, id: &InstanceId) {
         let is_alone =
             self.page.assignment.tasks.get(&id.task).is_some_and(|task| task.template.containers.len() == 1);
@@ -153,7 +155,7 @@ impl Node {
         }
     }
 
-    /// Accepts a new assignment. It goes to the ledger before anything is done by it.
+    /// Accepts a new assignment, persisting it before acting on it.
     async fn accept(&mut self, assignment: Assignment) {
         let adjusted = adjusted(&self.page.assignment, &assignment, &self.observed);
         self.page.assignment = assignment;
@@ -164,18 +166,18 @@ impl Node {
         }
     }
 
-    /// Writes the ledger. If that fails, the node task goes on and tries again later: what it does next may make room
-    /// on the disk.
+    /// Persists the assignment. On failure, the actor continues and retries later, because its next actions
+    /// may free disk space.
     async fn write_ledger(&mut self) {
         let (ledger, page) = (self.ledger.clone(), self.page.clone());
         let written = self.machine.blocking(move |_| ledger.write(&page)).await;
         self.ledger_due_ms = written.is_err().then(|| unix_ms() + LEDGER_RETRY_MS);
         if let Err(error) = written {
-            tracing::warn!("write the ledger; this is tried again: {error:#}");
+            tracing::warn!("failed to persist the assignment; retrying: {error:#}");
         }
     }
 
-    /// Looks once more at an instance whose shim didn't answer.
+    /// Inspects an instance again after its shim was unresponsive.
     async fn look(&mut self, id: InstanceId) {
         if self.observed.instances.get(&id).is_some_and(|have| have.stage == Stage::Silent) {
             let found = adopt::look(&self.parts, &id, &self.page.assignment).await;
@@ -183,10 +185,10 @@ impl Node {
         }
     }
 
-    /// Begins every action that is due. Returns when to look again.
+    /// Starts all actions that are due and publishes the reports. Returns when to reconcile next.
     fn act(&mut self) -> Option<u64> {
         let mut wake = None;
-        // An assignment from the ledger has generation zero. Nothing is begun before a leader has spoken.
+        // An assignment loaded from disk has generation zero. Start nothing until a leader has sent one.
         if self.page.assignment.generation > 0 {
             let now_ms = unix_ms();
             let todo = reconcile(&self.page.assignment, &self.observed, now_ms);
@@ -209,13 +211,13 @@ impl Node {
             }
             return;
         }
-        tracing::info!(instance = %id, action = perform::name(&action), "begin an action");
+        tracing::info!(instance = %id, action = perform::name(&action), "starting action");
         let cancel = CancellationToken::new();
         self.cancels.insert(id.clone(), cancel.clone());
         tokio::spawn(perform::perform(self.parts.clone(), id, action, cancel));
     }
 
-    /// Lets another node send a task, if this node is prepared for that migration.
+    /// Authorizes a source node to send a task, if this node is prepared for the migration.
     fn receive(&mut self, migration: MigrationId, source: &NodeName) -> Option<Incoming> {
         let (id, assigned) = awaited(&self.page.assignment, &self.observed, migration, source)?;
         self.observed.observe(&id, Event::Receiving, unix_ms());
@@ -224,7 +226,7 @@ impl Node {
         Some(Incoming { id, migration: assigned.clone(), cancel })
     }
 
-    /// Tells the new end of the lease to the shims of all tasks that run under it.
+    /// Sends the new lease expiry to the shims of all leased tasks.
     fn renew_leases(&self) {
         for task in self.page.assignment.tasks.values() {
             let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
@@ -236,7 +238,8 @@ impl Node {
     }
 }
 
-/// Copies the log position of accepted assignments to the disk, beside the node task, which must never wait for that.
+/// Syncs the log position of accepted assignments to disk. Runs separately, because the node actor must never
+/// wait for an fsync.
 async fn sync_positions(
     machine: Machine,
     ledger: Arc<Ledger>,

@@ -1,13 +1,15 @@
-//! Finds out where addresses are that somebody on this node wants to reach, and lets the kernel know.
+//! Resolves task IP addresses to the nodes that host them, on demand, and programs the kernel's overlay
+//! forwarding entries.
 //!
 //! ```text
-//! instance --asks--> kernel --doesn't know--> this task --follows the address--> any scheduler
-//!                      ^                          |  <--tells where it is, and whenever it moves--
-//!                      '-----directs, answers-----'
+//! instance --packet--> kernel --miss--> resolver --subscribes to the address--> any scheduler
+//!                        ^                 |  <--its location, now and after each migration--
+//!                        '--route, reply---'
 //! ```
 //!
-//! One task owns what is known ([`map`]). The kernel keeps it, too: while this agent is away, what was reached before is reached, and
-//! its successor goes on with what the kernel knows. What nobody here has used for ten minutes is forgotten.
+//! One async task owns the known locations ([`map`]). The kernel keeps them too, so resolved addresses stay
+//! reachable while the agent is down, and a restarted agent resumes from the kernel's tables. Addresses
+//! unused for ten minutes are dropped.
 
 mod line;
 mod map;
@@ -28,20 +30,20 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use waiting::Waiting;
 
-/// How often it is looked whether questions have found no answer.
+/// Interval between checks for timed-out address lookups. Also the window for [`HEARD_MAX`].
 const LOOK: Duration = Duration::from_millis(250);
-/// How many questions of one container are heard between two looks. It repeats the others. So no container can keep the schedulers busy by
-/// trying all addresses, nor keep others from being heard.
+/// Maximum number of address lookups handled per container per [`LOOK`]; the container retransmits the rest.
+/// This keeps an address scan from overloading the schedulers or starving other containers.
 const HEARD_MAX: u32 = 100;
-/// How long a scheduler may take to answer before another one is asked.
+/// How long a scheduler may take to resolve an address before the agent switches to another scheduler.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often it is looked which addresses aren't used any more.
+/// Interval between scans for idle addresses to unsubscribe from.
 const LEAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Serves this node's questions for ever.
+/// Resolves the kernel's address lookups for the lifetime of the agent.
 pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
     let mut assignment = node.watch_assignment();
-    // A node has its network before its first assignment.
+    // The node's network is set up before its first assignment arrives.
     assignment.wait_for(|_| machine.network().is_ok()).await?;
     let network = machine.network()?;
     let asked = network.asked()?;
@@ -62,7 +64,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -
     let mut heard: BTreeMap<Option<Ipv4Addr>, u32> = BTreeMap::new();
     assignment.mark_changed();
     loop {
-        // Each arm only waits, or takes all that it returns: cancelling loses nothing.
+        // All arms are cancel-safe: each either only waits, or consumes its whole result at once.
         tokio::select! {
             question = asked.next() => {
                 let question = question?;
@@ -74,7 +76,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -
             }
             Some(news) = told.recv() => finder.take_in(news).await,
             changed = assignment.changed() => {
-                changed.context("the node task has ended")?;
+                changed.context("node actor has exited")?;
                 let assignment = assignment.borrow_and_update().clone();
                 finder.assign(&assignment).await;
             }
@@ -88,14 +90,14 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, catalog: Catalog) -
     }
 }
 
-/// Finds addresses, and those who wait for them.
+/// Resolves addresses to nodes, and holds the lookups that are waiting for a result.
 struct Finder<'a> {
     network: &'a NodeNetwork,
     map: Map,
     waiting: Waiting,
-    /// The scheduler that tells, and since when it does.
+    /// The subscription to the current scheduler, and when it was established.
     line: Option<(Line, Instant)>,
-    /// Kept for others.
+    /// The workload catalog, whose updates arrive on the same stream as endpoint locations.
     catalog: Catalog,
     /// The cluster's generation as of the last assignment.
     cluster_generation: Option<u64>,
@@ -108,20 +110,21 @@ impl Finder<'_> {
         if std::mem::replace(&mut self.cluster_generation, generation)
             .is_some_and(|old| Some(old) != generation)
         {
-            // The log's indexes have gone back. A new line tells every followed address again.
+            // The cluster generation changed, so log indexes may have gone backwards. Reconnect to get all
+            // subscribed addresses again.
             self.map.forget_indexes();
             self.line = None;
         }
         self.settle(changed).await;
     }
 
-    /// Somebody here wants to reach an address.
+    /// Handles a lookup from a local sender for an address that the kernel can't resolve.
     async fn hear(&mut self, question: Question) {
         let address = question.address();
         match self.map.find(address) {
-            // It lacks something in the kernel, or has been found since.
+            // The kernel entry is incomplete, or the address was resolved after the packet was sent.
             Place::There(node) => self.direct(address, node, vec![question]).await,
-            // Who has it answers.
+            // The local owner of the address replies itself.
             Place::Here => {}
             Place::Unknown => {
                 self.map.follow(address);
@@ -147,7 +150,7 @@ impl Finder<'_> {
         }
     }
 
-    /// Lets the kernel know where these addresses are now, and answers who asked for them.
+    /// Updates the kernel's entries for `addresses` and replies to the lookups that were waiting for them.
     async fn settle(&mut self, addresses: BTreeSet<Ipv4Addr>) {
         for address in addresses {
             let questions = self.waiting.take(address);
@@ -169,7 +172,8 @@ impl Finder<'_> {
         questions.iter().for_each(|question| warn(address, self.network.answer(question)));
     }
 
-    /// Asks the scheduler what it hasn't been asked yet. Without one the next will be asked everything.
+    /// Sends pending subscription changes to the scheduler. While disconnected they are dropped, because a
+    /// new connection sends the full set.
     async fn wish(&mut self) {
         let wish = self.map.next_wish();
         if let Some((line, _)) = &self.line {
@@ -177,7 +181,7 @@ impl Finder<'_> {
         }
     }
 
-    /// Asks another scheduler if this one doesn't answer, and gives up what nobody answers.
+    /// Expires timed-out lookups, and switches to another scheduler if the current one is unresponsive.
     async fn look_after_questions(&mut self) {
         let now = Instant::now();
         for address in self.waiting.give_up(now) {
@@ -195,14 +199,14 @@ impl Finder<'_> {
                 let left = self.map.leave_idle(&idle.collect());
                 self.settle(left).await;
             }
-            Err(error) => tracing::warn!("look which addresses are in use: {:#}", anyhow!(error)),
+            Err(error) => tracing::warn!("failed to read the kernel's tables to find idle addresses: {:#}", anyhow!(error)),
         }
     }
 }
 
-/// What fails is tried again by the next who wants to reach the address.
+/// Logs a failed kernel update. The next lookup of the address retries the update.
 fn warn<E: std::error::Error + Send + Sync + 'static>(address: Ipv4Addr, result: Result<(), E>) {
     if let Err(error) = result {
-        tracing::warn!(%address, "tell the kernel where it is: {:#}", anyhow!(error));
+        tracing::warn!(%address, "failed to update the kernel's entry for the endpoint: {:#}", anyhow!(error));
     }
 }

@@ -1,11 +1,12 @@
-//! Asks containers whether they work.
+//! Container health checks: runs readiness and liveness probes.
 //!
 //! ```text
-//! node task --which containers run--> keep --an async task for each--> ask --> container
-//!     ^------- what follows from the answers (agent_core::health) ------'
+//! node actor --running containers--> probe loop --one async task each--> probe --> container
+//!     ^---------- health derived from the results (agent_core::health) ----'
 //! ```
 //!
-//! What the answers have come to is kept in a file ([`record`]). So it outlives the agent, and moves along with the task.
+//! Probe results are stored in a file ([`record`]), so they survive an agent restart and migrate with the
+//! task.
 
 mod ask;
 mod command;
@@ -40,16 +41,17 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// How many containers begin to be asked at the same time.
+/// Maximum number of probes in their startup phase at the same time on this node.
 const ASKED_MAX: usize = 8;
-/// What a question costs the node, it costs at its beginning. After this it takes no other one's place, however long it waits.
+/// How long a probe counts against [`ASKED_MAX`]. A probe's cost is in starting it, so one that is merely
+/// waiting doesn't block others.
 const BEGINNING: Duration = Duration::from_millis(300);
-/// A command is run no more often, whatever its image says.
+/// Lower bound for the interval of an image's `HEALTHCHECK`.
 const IMAGE_EVERY_MIN: Duration = Duration::from_secs(1);
-/// The pause before a frozen container is looked at again.
+/// Delay before retrying a probe that was skipped because the container was frozen.
 const FROZEN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Asks all containers of this node. Cheap to clone.
+/// Runs the health probes of this node's containers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Examiner {
     machine: Machine,
@@ -69,7 +71,7 @@ impl Examiner {
     }
 }
 
-/// Asks the containers that run, as long as the agent runs.
+/// Starts and stops probing as containers start and exit. Runs for the lifetime of the agent.
 pub(crate) async fn keep(examiner: Examiner, mut runs: watch::Receiver<BTreeSet<Run>>) {
     let mut examined: BTreeMap<Run, DropGuard> = BTreeMap::new();
     loop {
@@ -84,17 +86,17 @@ pub(crate) async fn keep(examiner: Examiner, mut runs: watch::Receiver<BTreeSet<
     }
 }
 
-/// Begins to ask one container. That ends when the guard is dropped.
+/// Starts probing an instance. Probing stops when the returned guard is dropped.
 fn begin(examiner: Examiner, id: InstanceId) -> DropGuard {
     let cancel = CancellationToken::new();
     let cancelled = cancel.clone();
     tokio::spawn(async move {
         tokio::select! {
-            // What is dropped with this is a question under way, which ends with that.
+            // Dropping the other arm aborts any probe in flight.
             () = cancelled.cancelled() => {}
             examined = examine(&examiner, &id) => {
                 if let Err(error) = examined {
-                    tracing::warn!(instance = %id, "ask the container whether it works: {error:#}");
+                    tracing::warn!(instance = %id, "failed to run health probes: {error:#}");
                 }
             }
         }
@@ -102,10 +104,11 @@ fn begin(examiner: Examiner, id: InstanceId) -> DropGuard {
     cancel.drop_guard()
 }
 
-/// The checkup of a container that has just begun to run. An error of its image is shown when it is asked.
+/// Initializes the probe results of a task that has just started, and returns its health. Image errors
+/// surface later, during probing.
 pub(crate) async fn admit(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Standing {
     let mut all = Standing::Ready;
-    // A sidecar that has outlived its main container still has its results.
+    // A sidecar that outlived its main container keeps its probe results.
     let is_new =
         |member: &Member| member.is_main() || task.restore.is_some() || recall(machine, member).is_none();
     for (member, own) in asked(id, task).filter(|(member, _)| is_new(member)) {
@@ -114,13 +117,15 @@ pub(crate) async fn admit(machine: &Machine, id: &InstanceId, task: &TaskAssignm
     all
 }
 
-/// Resets the probe results of one container. `own` has only this container. Returns the task's standing.
+/// Resets one container's probe results and returns the task's health. `own` must contain only this
+/// container.
 pub(crate) async fn admit_one(machine: &Machine, member: &Member, own: &TaskAssignment) -> Standing {
     let probes = probes(machine, own).await.unwrap_or_default();
     note(machine, member, &Record::new(&Checkup::begin(unix_ms()), &probes, false))
 }
 
-/// Asks a container of a task that is starting until it is ready. Fails when its probe has failed too often.
+/// Probes a container of a starting task until it is ready. Fails when the probe reaches its failure
+/// threshold.
 pub(crate) async fn until_ready(examiner: &Examiner, member: &Member, own: &TaskAssignment) -> Result<()> {
     let probes = Probes { live: None, readiness_only: false, ..probes(&examiner.machine, own).await? };
     let Some(probe) = &probes.ready else { return Ok(()) };
@@ -139,18 +144,18 @@ pub(crate) async fn until_ready(examiner: &Examiner, member: &Member, own: &Task
     }
 }
 
-/// The containers that are asked: all but the init containers.
+/// The containers of a task that are probed: all except init containers.
 fn asked(id: &InstanceId, task: &TaskAssignment) -> impl Iterator<Item = (Member, TaskAssignment)> + use<> {
     Member::all_of(id, task).into_iter().filter(|(_, own)| !own.template.container().is_init)
 }
 
-/// Keeps the checkup of one container. Returns what follows for its task.
+/// Stores one container's probe results and returns the task's resulting health.
 fn note(machine: &Machine, member: &Member, record: &Record) -> Standing {
     remember(machine, member, record);
     record::standing_with(machine, &member.instance, Some((member, &record.standing)))
 }
 
-/// The probes of a task: those of its manifest, or else that of its image.
+/// A container's probes from its manifest. The readiness probe defaults to the image's `HEALTHCHECK`.
 async fn probes(machine: &Machine, task: &TaskAssignment) -> Result<Probes> {
     let container = task.template.container();
     let mut image_probe = None;
@@ -161,8 +166,8 @@ async fn probes(machine: &Machine, task: &TaskAssignment) -> Result<Probes> {
     Ok(Probes::of_container(container, image_probe))
 }
 
-/// An image's own check. What the image leaves out is as Docker has it, but a program has a minute to start: no author of an
-/// image expects it to be ended for being slow.
+/// Converts an image's `HEALTHCHECK` to a probe. Defaults follow Docker, except for a start period of one
+/// minute: image authors don't expect a slow start to get the container killed.
 fn of_image(check: Healthcheck) -> Probe {
     const DOCKERS: Duration = Duration::from_secs(30);
     Probe {
@@ -174,21 +179,21 @@ fn of_image(check: Healthcheck) -> Probe {
     }
 }
 
-/// A probe and when it is asked next.
+/// A probe and the time of its next run.
 struct Due {
     at: Instant,
     role: Role,
     probe: Probe,
 }
 
-/// Asks all containers of a task.
+/// Probes all containers of a task concurrently.
 async fn examine(examiner: &Examiner, id: &InstanceId) -> Result<()> {
     let each = asked(id, &examiner.node.task(id)?)
         .map(|(member, own)| async move { examine_one(examiner, &member, own).await });
     try_join_all(each).await.map(drop)
 }
 
-/// Asks a container again and again, and tells the node task what follows.
+/// Probes one container periodically and reports health changes to the node actor.
 async fn examine_one(examiner: &Examiner, id: &Member, task: TaskAssignment) -> Result<()> {
     let probes = probes(&examiner.machine, &task).await?;
     let separately = !id.is_main() && restarts_separately(&task.template.restart);
@@ -224,8 +229,8 @@ async fn examine_one(examiner: &Examiner, id: &Member, task: TaskAssignment) -> 
     }
 }
 
-/// The pause before a container is asked for the first time. A container that has worked before can wait: after a restart of
-/// the agent not all of them are asked at once.
+/// Delay before a container's first probe. Containers that have already passed a probe get a jittered delay,
+/// so that an agent restart doesn't probe them all at once.
 fn first_pause(id: &InstanceId, checkup: &Checkup, role: Role, probe: &Probe) -> Duration {
     match checkup.of(role).succeeded {
         true => probe
@@ -235,7 +240,7 @@ fn first_pause(id: &InstanceId, checkup: &Checkup, role: Role, probe: &Probe) ->
     }
 }
 
-/// Asks a container once. `None` if it is frozen, and so can't answer.
+/// Runs a probe once. Returns `None` if the container is frozen and therefore can't respond.
 async fn ask(
     examiner: &Examiner,
     id: &Member,

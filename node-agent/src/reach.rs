@@ -1,8 +1,8 @@
-//! Tells the kernel who reaches whom: the packet filter, service addresses and published ports.
+//! Programs the kernel with the cluster's network policy: firewall rules, service IPs and published ports.
 //!
 //! ```text
-//! assignment, catalog --rules--> the node's packet filter --> guarded: the instances that may be connected now
-//!             catalog ---------> service addresses
+//! assignment, catalog --rules--> the node's firewall --> the instances whose network may now be connected
+//!             catalog ---------> service IPs
 //! ```
 
 mod inside;
@@ -26,23 +26,24 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// How long a container waits until the packet filter knows it.
+/// How long a starting container waits for the firewall rules to include it.
 const GUARD_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often it is looked whether the kernel still has the rules.
+/// Interval between checks that the firewall rules are still installed in the kernel.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long a task that is about to start or to end waits for the schedulers to say so, and then for all nodes to have heard it.
+/// How long a starting or stopping task waits for the catalog to reflect the change. It then waits
+/// [`HEARD_EVERYWHERE`] for the other nodes.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 const HEARD_EVERYWHERE: Duration = Duration::from_millis(200);
 
-/// What the packet filter knows.
+/// The instances covered by the installed firewall rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Guarded {
     instances: BTreeSet<String>,
-    /// Why there is no packet filter.
+    /// Why the firewall rules could not be installed.
     failure: Option<String>,
 }
 
-/// What the kernel was told last.
+/// The state last applied to the kernel.
 #[derive(Debug, Default)]
 struct Told {
     rules: Option<Rules>,
@@ -50,7 +51,8 @@ struct Told {
     tasks: Tasks,
 }
 
-/// Says when a container may be connected, and when it may end. Cheap to clone.
+/// Keeps the kernel's network policy in sync, and signals when a container may be connected or stopped. Cheap
+/// to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Reach {
     catalog: Catalog,
@@ -62,7 +64,8 @@ impl Reach {
         Reach { catalog: catalog.clone(), guarded: Arc::new(watch::Sender::new(Guarded::default())) }
     }
 
-    /// Waits until the packet filter knows an instance. Without a packet filter only tasks run that anybody may reach.
+    /// Waits until the firewall rules cover an instance. If the firewall is unavailable, fails for tasks that
+    /// have a network policy.
     pub(crate) async fn guarded(&self, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
         if !task.network.host_aliases.is_empty() {
             self.introduced(&id.task).await;
@@ -71,21 +74,21 @@ impl Reach {
         let name = id.to_string();
         let knows = |guarded: &Guarded| guarded.failure.is_some() || guarded.instances.contains(&name);
         let found = timeout(GUARD_TIMEOUT, guarded.wait_for(knows)).await;
-        let found = found.context("the node's packet filter isn't ready")??;
+        let found = found.context("timed out waiting for the node's firewall")??;
         match &found.failure {
             Some(failure) if task.network.needs_filter() => {
-                bail!("its network policy needs the packet filter, which this node lacks: {failure}")
+                bail!("the task's network policy requires a firewall, which is unavailable on this node: {failure}")
             }
             _ => Ok(()),
         }
     }
 
-    /// Gives the nodes time to hear of a new task. A task with `hostAliases` may call other workloads as its first step: this node must know
-    /// their names by then, and their nodes must let the task in.
+    /// Waits for a new task to propagate through the catalog. A task with `hostAliases` may connect to other
+    /// workloads right at startup, so this node must know their names and their nodes must admit the task.
     async fn introduced(&self, task: &TaskId) {
         let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
         let mut known = self.catalog.watch();
-        // Without a scheduler nobody hears of it.
+        // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
         let _ = timeout(
             CATALOG_TIMEOUT,
             known.wait_for(|catalog| catalog.services.get(&task.workload).is_some_and(has_task)),
@@ -94,7 +97,8 @@ impl Reach {
         sleep(HEARD_EVERYWHERE).await;
     }
 
-    /// Waits until no node sends anybody to a task that is about to end, if another one can serve instead.
+    /// Waits until no node routes new connections to a task that is about to stop. Returns at once if no
+    /// other task is ready to serve.
     pub(crate) async fn retired(&self, task: &TaskId) {
         let mut known = self.catalog.watch();
         let member = |catalog: &catalog::Catalog| {
@@ -106,15 +110,15 @@ impl Reach {
         if !self.catalog.known().services.get(&task.workload).is_some_and(has_others) {
             return;
         }
-        // Without a scheduler nobody hears of it.
+        // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
         let _ = timeout(CATALOG_TIMEOUT, known.wait_for(|catalog| member(catalog) != Some(true))).await;
         sleep(HEARD_EVERYWHERE).await;
     }
 
-    /// Tells the kernel whatever changes, for ever.
+    /// Applies assignment and catalog changes to the kernel for the lifetime of the agent.
     pub(crate) async fn keep(self, machine: Machine, node: NodeHandle) -> Result<()> {
         let (mut assignment, mut known) = (node.watch_assignment(), self.catalog.watch());
-        // A node has its network before its first assignment.
+        // The node's network is set up before its first assignment arrives.
         assignment.wait_for(|_| machine.network().is_ok()).await?;
         assignment.mark_changed();
         let mut services = open_services(&machine, &self.catalog);
@@ -125,7 +129,7 @@ impl Reach {
             if let Some(services) = &mut services
                 && let Err(error) = services.replace(&rules::services(&catalog))
             {
-                tracing::error!("set service addresses: {:#}", anyhow!(error));
+                tracing::error!("failed to update service IPs: {:#}", anyhow!(error));
             }
             let wanted = rules::rules(&assigned, &catalog, machine.config.open_nodes);
             if told.rules.as_ref() != Some(&wanted) {
@@ -137,18 +141,18 @@ impl Reach {
                 if let Some(mtu) = rules::mtu(&catalog)
                     && let Err(error) = inside::fit(&machine, assigned, mtu).await
                 {
-                    tracing::error!("let containers send packets of {mtu} bytes at most: {error:#}");
+                    tracing::error!("failed to set the containers' MTU to {mtu}: {error:#}");
                 }
                 told.nodes = Some(catalog.nodes.clone());
             }
             tokio::select! {
-                // Cancelling either loses nothing: it is still marked as changed.
-                changed = assignment.changed() => changed.context("the node task has ended")?,
+                // Both watch arms are cancel-safe: the channel stays marked as changed.
+                changed = assignment.changed() => changed.context("node actor has exited")?,
                 _ = known.changed() => {}
                 () = sleep(LOOK) => {
                     let is_guarded = machine.blocking(|machine| Ok(machine.network()?.is_guarded()?)).await;
                     if told.rules.is_some() && !is_guarded.unwrap_or(false) {
-                        tracing::error!("somebody has deleted the packet filter's tables `dray`; they are made again");
+                        tracing::error!("the firewall's nftables tables `dray` were deleted externally; recreating them");
                         told.rules = None;
                     }
                 }
@@ -156,7 +160,7 @@ impl Reach {
         }
     }
 
-    /// Puts rules in the place of the earlier ones. Returns them if the kernel has taken them.
+    /// Replaces the firewall rules. Returns the rules if the kernel accepted them.
     async fn guard(&self, machine: &Machine, rules: Rules) -> Option<Rules> {
         let guarded = machine
             .blocking(move |machine| Ok((machine.network()?.guard(&rules).map_err(|e| anyhow!(e)), rules)))
@@ -167,7 +171,7 @@ impl Reach {
         };
         if let Some(failure) = &failure {
             tracing::error!(
-                "this node has no packet filter, so its containers aren't protected from each other: {failure}"
+                "failed to install firewall rules, so this node's containers are not isolated from each other: {failure}"
             );
         }
         let instances = rules.iter().flat_map(|rules| rules.instances.keys().cloned()).collect();
@@ -176,31 +180,33 @@ impl Reach {
     }
 }
 
-/// Encrypts what is sent to other nodes, if this node does that. A node that does otherwise can't be reached.
+/// Updates the WireGuard peers if this node uses encryption, and logs nodes that are unreachable because
+/// their `encryption` setting differs.
 async fn encrypt(machine: &Machine, catalog: &catalog::Catalog) {
     let (own, encrypts) = (machine.config.underlay_ip, machine.config.encryption == Encryption::Wireguard);
     let keys = rules::keys(catalog, own);
     let others = catalog.nodes.keys().filter(|underlay| **underlay != own);
     for other in others.filter(|underlay| keys.contains_key(underlay) != encrypts) {
         tracing::error!(
-            "tasks here and tasks on the node at {other} can't reach each other, because only one of the two nodes \
-             encrypts: set `encryption` in both configurations to the same"
+            "tasks on this node can't reach tasks on the node at {other}, because only one of the two nodes \
+            uses encryption: set `encryption` to the same value on both"
         );
     }
     if encrypts {
         let set = move |machine: &Machine| Ok(machine.network()?.encrypt_for(&keys)?);
         if let Err(error) = machine.blocking(set).await {
-            tracing::error!("encrypt for other nodes: {error:#}");
+            tracing::error!("failed to configure WireGuard peers: {error:#}");
         }
     }
 }
 
-/// Service addresses as an earlier agent knew them. `None`: this machine can't have any.
+/// Attaches the service IP translation, seeded from the persisted catalog. Returns `None` if this machine
+/// doesn't support it.
 fn open_services(machine: &Machine, catalog: &Catalog) -> Option<Services> {
     let open = || {
-        let cgroup = unified(machine).context("there is no cgroup2 mount")?;
+        let cgroup = unified(machine).context("no cgroup2 mount found")?;
         let mut services = Services::new()?;
-        // Before anybody uses them, so that nobody finds the table empty.
+        // Fill the table before attaching, so that no connection finds it empty.
         services.replace(&rules::services(&catalog.known()))?;
         let spec = machine.network()?.spec();
         services.attach(&cgroup, spec.services, spec.resolver)?;
@@ -208,12 +214,12 @@ fn open_services(machine: &Machine, catalog: &Catalog) -> Option<Services> {
     };
     open()
         .inspect_err(|error| {
-            tracing::error!("containers on this node can't connect to service addresses: {error:#}")
+            tracing::error!("service IPs are unavailable to containers on this node: {error:#}")
         })
         .ok()
 }
 
-/// The cgroup above those of all containers, in the hierarchy of version 2.
+/// The parent cgroup of all containers in the cgroup v2 hierarchy.
 fn unified(machine: &Machine) -> Option<PathBuf> {
     let hierarchies = &machine.cgroups.cgroup().hierarchies;
     hierarchies

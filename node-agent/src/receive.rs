@@ -1,9 +1,9 @@
-//! The second half of a move, on the target: receives a container while it still runs on the source, restores it,
-//! keeps it still until the log has decided, and lets it run. A container is made from a checkpoint in the same way.
+//! The target side of a migration: receives a container while it still runs on the source, restores it, keeps
+//! it frozen until the migration commits, and resumes it. Restoring from a checkpoint uses the same code.
 //!
 //! ```text
-//! arrive (from the source) -> stream -> inbox -> store, unpack -> restore -> still, until the log decides -> release
-//! revive (from a checkpoint) --^                                     '-> fetch: memory that is still on the source
+//! migration ------> stream -> inbox -> store, unpack -> restore -> frozen until commit -> release
+//! from_checkpoint --^                                      '-> fetch: post-copy pages from the source
 //! ```
 
 mod arrive;
@@ -35,7 +35,7 @@ use crate::transfer::Transfers;
 use budget::Budget;
 use store::Stores;
 
-/// This node as the target of moves. Cheap to clone.
+/// Shared state of this node as a migration target. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     machine: Machine,
@@ -43,9 +43,9 @@ pub(crate) struct Target {
     life: Life,
     checkpoints: Checkpoints,
     transfers: Transfers,
-    /// Shares this node's memory out between the tasks that arrive.
+    /// Divides this node's free memory among incoming tasks.
     budget: Budget,
-    /// The stores into which memory is arriving now.
+    /// The page stores that are currently receiving memory.
     stores: Stores,
 }
 

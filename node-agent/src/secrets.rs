@@ -1,8 +1,9 @@
-//! Gives containers their secrets and configurations.
+//! Provides secrets and configs to containers.
 //!
-//! The assignment names only pinned sources, never values. A node fetches the values from a scheduler when it makes a container,
-//! also as the target of a move, long before the freeze. It keeps them in memory ([`store`]) until the instance is removed. So a
-//! container can be started again while no scheduler runs, and no value reaches the node's disk.
+//! The assignment contains only pinned references, never values. The node fetches the values from a scheduler
+//! when it creates a container; on a migration target, that is long before the freeze. It keeps them on a
+//! tmpfs ([`store`]) until the instance is removed, so a container can restart while no scheduler is running,
+//! and no value reaches the node's disk.
 
 mod store;
 
@@ -26,24 +27,24 @@ use std::time::Duration;
 use store::{Contents, Store};
 use tokio::time::timeout;
 
-/// How long one scheduler may take to send a value.
+/// Timeout for fetching a secret or config from one scheduler.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest pause between two looks at the files that change in place.
+/// Maximum interval between checks for outdated files with `onChange: update`.
 const UPDATE_PAUSE: Duration = Duration::from_secs(5);
 
-/// The secrets of this node's containers. Cheap to clone.
+/// Fetches and stores the secrets and configs of this node's containers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Secrets {
     machine: Machine,
-    /// The lock keeps an update from writing files again that were just removed.
+    /// The lock prevents an update from recreating files that were just removed.
     store: Arc<Mutex<Store>>,
 }
 
-/// What one container is to get.
+/// The fetched secret and config values for one container.
 pub(crate) struct Fetched {
     instance: InstanceId,
     container: Container,
-    /// The id on the node that the container's root has.
+    /// The host UID of the container's root user.
     root_id: u32,
     contents: Contents,
 }
@@ -54,7 +55,8 @@ impl Secrets {
         Secrets { machine: machine.clone(), store: Arc::new(Mutex::new(store)) }
     }
 
-    /// Gets the values that a container uses. Asks a scheduler only for those that the container didn't have before.
+    /// Gets the secret and config values that a container uses, contacting a scheduler only for those not
+    /// cached.
     pub(crate) async fn fetch(
         &self,
         id: &InstanceId,
@@ -78,28 +80,29 @@ impl Secrets {
         })
     }
 
-    /// Writes the files and variables of a container that is being made.
+    /// Writes the secret files and environment variables for a container that is being created.
     pub(crate) fn provide(&self, fetched: &Fetched) -> Result<Provided> {
         if fetched.contents.is_empty() {
             return Ok(Provided::default());
         }
-        self.store.lock().write(fetched).context("write the container's secrets")
+        self.store.lock().write(fetched).context("failed to write the container's secrets")
     }
 
-    /// Removes all values of an instance.
+    /// Removes all secret and config values of an instance.
     pub(crate) fn forget(&self, id: &InstanceId) -> Result<()> {
-        self.store.lock().remove(id).context("remove the container's secrets")
+        self.store.lock().remove(id).context("failed to remove the container's secrets")
     }
 
-    /// Keeps the files with `onChange: update` as the assignment says, for as long as the agent runs.
+    /// Keeps files with `onChange: update` in sync with the assignment. Runs for the lifetime of the agent.
     pub(crate) async fn keep(self, node: NodeHandle) {
         let mut changes = node.watch_assignment();
         loop {
             let assignment = node.assignment();
-            // CRIU compares the sizes of open files, so the files of a task that moves stay as they are.
+            // Skip tasks being migrated or checkpointed, because CRIU checks the sizes of open files on
+            // restore.
             for task in assignment.tasks.values().filter(|task| !is_carried(&assignment, &task.task)) {
                 if let Err(error) = self.update(task).await {
-                    tracing::warn!(task = %task.task, "update the files of secrets: {error:#}");
+                    tracing::warn!(task = %task.task, "failed to update secret files: {error:#}");
                 }
             }
             if let Ok(Err(_closed)) = timeout(UPDATE_PAUSE, changes.changed()).await {
@@ -119,25 +122,26 @@ impl Secrets {
             let store = self.store.lock();
             if store.is_outdated(&id, container) {
                 store.write(&fetched)?;
-                tracing::info!(instance = %id, "update the files of secrets");
+                tracing::info!(instance = %id, "updated secret files");
             }
         }
         Ok(())
     }
 
-    /// Asks all schedulers at once, so that one that is away holds up no start.
+    /// Fetches a value from all schedulers concurrently and takes the first success, so an unreachable
+    /// scheduler doesn't delay a start.
     async fn ask_any(&self, source: &Source) -> Result<SecretContent> {
         let questions =
             self.machine.config.schedulers.iter().map(|scheduler| Box::pin(self.ask(*scheduler, source)));
         let answer = futures::future::select_ok(questions).await;
-        Ok(answer.with_context(|| format!("fetch {} {}", source.id.kind, source.reference()))?.0)
+        Ok(answer.with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?.0)
     }
 
     async fn ask(&self, scheduler: SocketAddr, source: &Source) -> Result<SecretContent> {
         let channel = self.machine.credentials.channel_to(&scheduler.to_string(), Whom::AnyScheduler)?;
         let mut client = NodeSecretsClient::new(channel);
         let answer = timeout(FETCH_TIMEOUT, client.fetch(SecretSource::from(source.clone()))).await;
-        let answer = answer.with_context(|| format!("{scheduler} doesn't answer"))?;
+        let answer = answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
         Ok(answer.map_err(|status| anyhow!("{scheduler}: {}", status.message()))?.into_inner())
     }
 }

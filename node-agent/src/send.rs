@@ -1,9 +1,9 @@
-//! The first half of a move, on the source: copies a container while it runs, freezes it, and sends what is left. A
-//! checkpoint is taken in the same way, but goes to this node's disk.
+//! The source side of a migration: copies a container while it runs, freezes it, and sends the remaining
+//! state. Taking a checkpoint uses the same code, but writes to this node's disk.
 //!
 //! ```text
-//! sending -> precopy (rounds of memory and files) -> freeze -> carry -> frozen, until the log decides
-//!                                                                        |-> kill; or lend, while the target fetches memory
+//! migration -> precopy (memory and files) -> freeze -> stop_and_copy -> frozen until commit or abort
+//!                                                                        |-> kill; or retain for post-copy
 //!                                                                        '-> thaw
 //! ```
 
@@ -47,17 +47,17 @@ use dray_model::ids::TaskId;
 use freeze::Frozen;
 use learnt::Learnt;
 
-/// This node as the source of moves. Cheap to clone.
+/// Shared state of this node as a migration source. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     pub(crate) machine: Machine,
     node: NodeHandle,
     checkpoints: Checkpoints,
     transfers: Transfers,
-    /// The containers that are frozen for a move or a checkpoint.
+    /// Containers that are frozen for a migration or a checkpoint.
     frozen: Registry<Frozen>,
     learnt: Learnt,
-    /// Limits the rate of all moves from this node.
+    /// Limits the combined bandwidth of all migrations from this node.
     pacer: Pacer,
 }
 
@@ -79,7 +79,7 @@ impl Source {
         }
     }
 
-    /// What earlier moves have taught about a task, and about the link to a node.
+    /// Returns the costs that earlier migrations measured for a task and for the link to a node.
     pub(crate) fn known(&self, task: &TaskId, node: &NodeName) -> Known {
         self.learnt.of(task, node)
     }

@@ -1,4 +1,5 @@
-//! Serves other agents and the schedulers. This file, [`containers`] and [`node_images`] list everything that they may ask, and who may ask it.
+//! The agent's gRPC server for other agents and the schedulers. This file, [`containers`] and [`node_images`]
+//! list every RPC and who may call it.
 
 mod checkpoint;
 mod chosen;
@@ -49,12 +50,13 @@ use std::time::Duration;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The longest message, in bytes.
+/// Maximum size of a gRPC message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// How many calls may be under way on one connection. A scheduler passes all users' logs and commands over one.
+/// Maximum number of concurrent RPCs per connection. A scheduler multiplexes all users' log and exec streams
+/// over one connection.
 const CALLS_MAX: u32 = 2048;
 
-/// The parts of the agent that answer. Cheap to clone.
+/// Implements the agent's gRPC services. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Agent {
     pub(crate) machine: Machine,
@@ -68,12 +70,12 @@ pub(crate) struct Agent {
     pub(crate) turns: Turns,
 }
 
-/// Serves as long as the agent runs.
+/// Runs the gRPC server for the lifetime of the agent.
 pub(crate) async fn serve(agent: Agent) -> Result<()> {
     let listen = agent.machine.config.listen;
     let listener =
-        tokio::net::TcpListener::bind(listen).await.with_context(|| format!("serve on {listen}"))?;
-    let callers = agent.machine.credentials.incoming(listener).context("use the certificates")?;
+        tokio::net::TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
+    let callers = agent.machine.credentials.incoming(listener).context("failed to configure TLS with the node's certificates")?;
     let service = PeerServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -89,13 +91,13 @@ pub(crate) async fn serve(agent: Agent) -> Result<()> {
         .add_service(ContainersServer::new(agent))
         .serve_with_incoming(callers)
         .await
-        .with_context(|| format!("serve on {listen}"))
+        .with_context(|| format!("gRPC server on {listen} failed"))
 }
 
-/// A stream of answers.
+/// The response stream of a server-streaming RPC.
 type Answers<T> = ReceiverStream<Result<T, Status>>;
 
-/// Refuses everybody but schedulers and agents, before any of their message is read.
+/// Rejects all callers except schedulers and agents, before the request body is read.
 fn daemons_only(request: Request<()>) -> Result<Request<()>, Status> {
     match Caller::of_request(&request)? {
         Caller::Scheduler(_) | Caller::Node(_) => Ok(request),
@@ -103,7 +105,7 @@ fn daemons_only(request: Request<()>) -> Result<Request<()>, Status> {
     }
 }
 
-/// An error if the caller isn't a scheduler.
+/// Fails unless the caller is a scheduler.
 fn scheduler<T>(request: &Request<T>) -> Result<(), Status> {
     match Caller::of_request(request)? {
         Caller::Scheduler(_) => Ok(()),
@@ -111,7 +113,7 @@ fn scheduler<T>(request: &Request<T>) -> Result<(), Status> {
     }
 }
 
-/// The name of the calling node. An error if the caller isn't an agent.
+/// Returns the calling node's name. Fails unless the caller is a node agent.
 fn node<T>(request: &Request<T>) -> Result<NodeName, Status> {
     match Caller::of_request(request)? {
         Caller::Node(name) => Ok(name),
@@ -120,10 +122,10 @@ fn node<T>(request: &Request<T>) -> Result<NodeName, Status> {
 }
 
 fn refuse(caller: &Caller) -> Status {
-    Status::permission_denied(format!("{caller} may not ask this of an agent"))
+    Status::permission_denied(format!("{caller} is not allowed to call this node agent RPC"))
 }
 
-/// Turns an error of this agent into a status.
+/// Converts an agent error to a gRPC `Internal` status.
 fn failed(error: &anyhow::Error) -> Status {
     Status::internal(format!("{error:#}"))
 }
@@ -307,7 +309,7 @@ impl Peer for Agent {
     }
 }
 
-/// The container of an instance that a user names. An empty name means the main container.
+/// Looks up an instance's container by name. An empty name selects the main container.
 fn member(agent: &Agent, id: &InstanceId, name: &str) -> Result<Member, Status> {
     if name.is_empty() {
         return Ok(Member::main(id));

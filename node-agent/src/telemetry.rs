@@ -1,19 +1,18 @@
-//! The agent's own log. It goes to stderr; the environment variable `RUST_LOG` says how much of it.
+//! The agent's logging. Logs go to stderr, filtered by the `RUST_LOG` environment variable.
 
 use tracing_subscriber::EnvFilter;
 
-/// What is logged if `RUST_LOG` doesn't say it. The server for names would log each question.
+/// Log filter used if `RUST_LOG` is unset. At `info`, the DNS server would log every query.
 const DEFAULT_FILTER: &str = "info,hickory_server=warn";
 
-/// Begins to log.
+/// Installs the global tracing subscriber.
 pub fn start() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(false)
-        // If a line can't be written because the disk is full, an error about that can't be written, either: it would
-        // be a panic.
+        // If a log write fails on a full disk, reporting that error would fail too, and panic.
         .log_internal_errors(false)
         .init();
 }

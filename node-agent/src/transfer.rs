@@ -1,16 +1,16 @@
-//! The bytes of a move on their way from the source to the target.
+//! The data path of a migration from source to target.
 //!
 //! ```text
-//! source: producers --Item--> [queue] --encoder thread--> [messages] --pace--> stream
-//!                 '-pages--> [queue] --encoder thread--> [messages] --pace--> further connections
+//! source: producers --item--> [queue] --encoder thread--> [messages] --pace--> stream
+//!                 '-pages--> [queue] --encoder thread--> [messages] --pace--> parallel memory streams
 //! target: stream --> pages: store thread
-//!                '-> archives: a thread each
+//!                '-> archives: one thread each
 //! ```
 //!
-//! Every queue has a limit, and no message has more than [`CHUNK_BYTES`] of content. So a slow target stops the
-//! source, through HTTP/2's flow control. For each connection a source has at most [`QUEUE_ITEMS`] + [`MESSAGES`]
-//! chunks in memory (36 MiB). A target has at most [`STORE_ITEMS`], and [`ARCHIVE_ITEMS`] for each open archive,
-//! beside the stream's window.
+//! All queues are bounded and no message carries more than [`CHUNK_BYTES`] of payload, so a slow target
+//! applies backpressure to the source through HTTP/2 flow control. A source buffers at most [`QUEUE_ITEMS`] +
+//! [`MESSAGES`] chunks (36 MiB) per connection. A target buffers at most [`STORE_ITEMS`] chunks, plus
+//! [`ARCHIVE_ITEMS`] per open archive, plus the stream's window.
 
 mod archive;
 mod coding;
@@ -24,32 +24,33 @@ pub(crate) use progress::{Transfers, Watched};
 
 use agent_core::versions::{TRANSFER_PROTOCOL, Versions};
 
-/// The most bytes of content that one message may have.
+/// Maximum payload size of one message, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
-/// How many items may wait for the encoder.
+/// Capacity of the encoder's input queue, in items.
 pub(crate) const QUEUE_ITEMS: usize = 32;
-/// How many messages may wait for the stream.
+/// Capacity of the queue between the encoder and the stream, in messages.
 pub(crate) const MESSAGES: usize = 4;
-/// How many messages may wait for the store's thread.
+/// Capacity of the page store thread's queue, in messages.
 pub(crate) const STORE_ITEMS: usize = 8;
-/// How many chunks may wait for the thread that writes their archive.
+/// Capacity of an archive writer thread's queue, in chunks.
 pub(crate) const ARCHIVE_ITEMS: usize = 8;
 
-/// How many bits of a process's number in a message are its pid in its container. The kernel's pids have at most 22 bits.
+/// Number of low bits of a process number that hold the PID within the container. Kernel PIDs have at most 22
+/// bits.
 const PID_BITS: u32 = 24;
 
-/// The number by which messages name a process: the number of its container, and its pid there. For the main container that is
-/// just the pid.
+/// Combines a container index and a PID within that container into the process number used in messages. For
+/// the main container, this equals the PID.
 pub(crate) fn process_number(container: u32, pid: u32) -> u32 {
     container << PID_BITS | pid
 }
 
-/// The reverse of [`process_number`].
+/// Splits a [`process_number`] into the container index and the PID.
 pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
     (process >> PID_BITS, process & ((1 << PID_BITS) - 1))
 }
 
-/// The versions of the transfer protocol that this agent speaks.
+/// Returns the range of transfer protocol versions that this agent supports.
 pub(crate) fn versions() -> Versions {
     Versions { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
 }

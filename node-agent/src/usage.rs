@@ -1,6 +1,7 @@
-//! Measures what the tasks use, and what else runs on the machine, for the leader's balancer.
+//! Measures the resource usage of tasks and of other processes on the machine, for the leader's load
+//! balancer.
 //!
-//! The agent keeps each task's history too, only so that a new leader can have it.
+//! The agent also keeps each task's usage history, solely so that it can hand it to a new leader.
 
 use crate::handle::NodeHandle;
 use crate::instance::{Member, runtime_id};
@@ -16,25 +17,25 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The time between two samples while memory is filling up, or tasks have just come.
+/// Sampling interval while memory usage is high or new tasks have just started.
 const FAST_INTERVAL_MS: u64 = 2_000;
-/// From this share of the node's memory on, in percent, it counts as filling up.
+/// Share of the node's memory, in percent, above which usage is sampled at the fast interval.
 const FILLING_PERCENT: u64 = 60;
-/// From this share of its limit on, in percent, a container runs at its limit.
+/// Share of its CPU limit, in percent, from which a container counts as running at its limit.
 const AT_LIMIT_PERCENT: u64 = 90;
 
-/// The kernel's counters at one moment.
+/// A sample of the kernel's usage counters.
 #[derive(Debug, Default)]
 struct Counters {
     at_ms: u64,
-    /// The instances that are assigned, each with its running containers and their CPU limits.
+    /// For each assigned instance, the usage and CPU limit of its running containers, by container number.
     tasks: BTreeMap<InstanceId, BTreeMap<u32, (Usage, Option<u64>)>>,
-    /// The ticks in which the machine's CPUs were idle, and all ticks.
+    /// The machine's idle CPU ticks and total CPU ticks.
     ticks: (u64, u64),
     available_bytes: u64,
 }
 
-/// Runs as long as the agent.
+/// Samples resource usage into `histories` for the lifetime of the agent.
 pub(crate) async fn keep(machine: Machine, node: NodeHandle, histories: watch::Sender<UsageHistories>) {
     let (mut before, mut has_new_tasks) = (Counters::default(), true);
     loop {
@@ -66,7 +67,7 @@ pub(crate) async fn keep(machine: Machine, node: NodeHandle, histories: watch::S
     }
 }
 
-/// Takes over the past of tasks that have migrated here.
+/// Imports the usage histories of tasks that have migrated to this node.
 pub(crate) fn adopt(histories: &watch::Sender<UsageHistories>, arrived: UsageHistories) {
     histories.send_if_modified(|own| {
         for (task, mut history) in arrived.tasks {
@@ -96,13 +97,13 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
         let running = running.collect();
         tasks.insert(id, running);
     }
-    let cpu = KernelStats::current().context("read /proc/stat")?.total;
+    let cpu = KernelStats::current().context("failed to read /proc/stat")?.total;
     let idle = cpu.idle + cpu.iowait.unwrap_or(0);
     let busy = cpu.user
         + cpu.nice
         + cpu.system
         + [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum::<u64>();
-    let available_bytes = Meminfo::current().context("read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
+    let available_bytes = Meminfo::current().context("failed to read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
     Ok(Counters { at_ms: boot_ms(), tasks, ticks: (idle, idle + busy), available_bytes })
 }
 
@@ -118,13 +119,14 @@ fn record(
             containers.iter().filter_map(|(number, now)| Some((&before.tasks.get(id)?.get(number)?.0, now)));
         let each =
             pairs.map(|(earlier, (later, limit))| rates(earlier, later, *limit, now.at_ms - before.at_ms));
-        // A task that is being restarted keeps its history, and uses nothing meanwhile.
+        // A restarting task keeps its history and counts as using nothing in the meantime.
         let used =
             each.reduce(together).or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
         usage.tasks.extend(used.map(|used| (id.task.clone(), used)));
     }
-    // What a migration takes is over soon, and the memory that it brings is counted for its task already. A task
-    // that has no rates yet would count as other load, too.
+    // Keep the last value of non-task usage during a migration, whose overhead is brief and whose memory
+    // already counts for its task. Also keep it while a task has no rates yet, or that task would count as
+    // non-task usage.
     let is_complete =
         now.tasks.iter().all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
     let held = histories.other.as_ref().filter(|_| is_migrating || !is_complete).map(|other| other.last);
@@ -133,7 +135,8 @@ fn record(
     histories.record(&usage, machine.about.capacity, unix_ms());
 }
 
-/// Where `[capacity]` is configured, the operator has set the rest of the machine aside for other processes.
+/// Usage by processes other than tasks. Zero for resources set in `[capacity]`, where the operator has
+/// reserved the rest of the machine for them.
 fn other(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
     let (configured, capacity) = (&machine.config.capacity, machine.about.capacity);
     let (idle, all) =
@@ -146,7 +149,8 @@ fn other(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters)
     TaskUsage { cpu_millis, working_set_bytes: bytes, unreclaimable_bytes: bytes, ..TaskUsage::default() }
 }
 
-/// What one container has used between two samples. Microseconds per millisecond are thousandths.
+/// Computes one container's usage between two samples. Microseconds per millisecond give millicores or
+/// permille.
 fn rates(before: &Usage, now: &Usage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
     let rate = |before_us: u64, now_us: u64| now_us.saturating_sub(before_us) / elapsed_ms.max(1);
     let share = |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
@@ -161,7 +165,8 @@ fn rates(before: &Usage, now: &Usage, limit_millis: Option<u64>, elapsed_ms: u64
     }
 }
 
-/// Two containers of a task. The busier one says whether the task waits.
+/// Combines the usage of two containers of a task. CPU pressure and the at-limit flag come from the busier
+/// one.
 fn together(one: TaskUsage, other: TaskUsage) -> TaskUsage {
     TaskUsage {
         cpu_millis: one.cpu_millis + other.cpu_millis,

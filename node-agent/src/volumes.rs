@@ -1,8 +1,8 @@
-//! What this node does with volumes beside running their tasks: it removes those that the log gives up, sends the changes of its
-//! own to nodes that keep second copies, keeps second copies for others, and sends volumes to users and takes them back.
+//! Background volume management: deletes the volumes that the cluster has discarded, replicates this node's
+//! volumes to other nodes, stores replicas for other nodes, and exports and imports volumes for users.
 //!
 //! ```text
-//! volumes of a task -> snapshot -> send -> (network) -> receive -> replica -> (its age) -> leader
+//! task's volumes -> snapshot -> send -> (network) -> receive -> replica -> (snapshot time) -> leader
 //! ```
 
 mod chunks;
@@ -22,16 +22,17 @@ use snapshot::SnapshotInput;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 
-/// This node's work on volumes. Cheap to clone.
+/// Shared state for this node's volume deletion, replication and export. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Volumes {
     machine: Machine,
     node: NodeHandle,
-    /// The volumes that were removed, or weren't there, and that the log still wants removed.
+    /// Volumes that the assignment marks for deletion and that no longer exist on this node.
     pub(crate) discarded: watch::Sender<BTreeSet<VolumeDir>>,
-    /// The latest snapshot of each replica that this node keeps, and the error for each that it fails to update.
+    /// The latest snapshot of each replica stored on this node, and the error for each remote replica that it
+    /// fails to update.
     pub(crate) copied: watch::Sender<BTreeMap<VolumeDir, ReplicationOutcome>>,
-    /// Whether the disk is nearly full. `None` until it has been measured.
+    /// Whether the disk is nearly full. `None` until first measured.
     pub(crate) disk_pressure: watch::Sender<Option<bool>>,
 }
 
@@ -42,10 +43,10 @@ impl Volumes {
         Volumes { machine, node, discarded, copied, disk_pressure }
     }
 
-    /// Does what the assignment says, as long as the agent runs.
+    /// Deletes and replicates volumes as assigned, and monitors disk pressure. Runs until the agent exits.
     pub(crate) async fn keep(&self) {
         if let Err(error) = self.machine.blocking(sweep_imports).await {
-            tracing::warn!("remove imports that were interrupted: {error:#}");
+            tracing::warn!("failed to remove interrupted imports: {error:#}");
         }
         tokio::join!(discard::keep(self), send::keep(self), usage::watch_pressure(self));
     }
@@ -55,14 +56,14 @@ pub(crate) use export::{export, import, named};
 pub(crate) use receive::receive;
 pub(crate) use usage::measure;
 
-/// Whether a task is being moved or saved.
+/// Returns whether a task is being migrated or checkpointed.
 pub(crate) fn is_carried(assignment: &Assignment, task: &TaskId) -> bool {
     let takes = |duty: &Duty| matches!(duty, Duty::Take { .. });
     assignment.migrations.values().any(|migration| migration.task.task == *task)
         || assignment.checkpoints.values().any(|c| c.subject.task == *task && takes(&c.duty))
 }
 
-/// Whether the volume's task is being moved or saved. Then its volumes are frozen for that.
+/// Returns whether the volume's task is being migrated or checkpointed, which freezes its volumes.
 fn is_moving(volumes: &Volumes, dir: &VolumeDir) -> bool {
     let assignment = volumes.node.assignment();
     let mut tasks = assignment.tasks.values();
@@ -70,7 +71,7 @@ fn is_moving(volumes: &Volumes, dir: &VolumeDir) -> bool {
     task.is_some_and(|task| is_carried(&assignment, &task.task))
 }
 
-/// A volume of this node, ready to be read.
+/// Prepares a local volume for a snapshot, tracking its writes if it is mounted.
 fn snapshot_input(volumes: &Volumes, dir: &VolumeDir, sums: Vec<u64>) -> anyhow::Result<SnapshotInput> {
     let home = volume_home(&volumes.machine, dir);
     home.finish_replication()?;

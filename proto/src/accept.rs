@@ -1,4 +1,4 @@
-//! Accepts connections with TLS, and tells who calls before anything else is known of a connection.
+//! Accepts mutual TLS connections, and routes each one by the identity in its client certificate.
 
 use crate::connect::{ChannelError, Parsed};
 use crate::tls::{Credentials, Peer};
@@ -17,33 +17,34 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// The pause after an error that another try won't mend, such as too many open files.
+/// Delay after an accept error that an immediate retry won't fix, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a caller's handshake may take.
+/// Timeout of a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many callers from one address may be in their handshake. The next one takes the place of their oldest: a
-/// node shares its address with its tasks, which must not lock it out.
+/// Maximum number of pending handshakes per source IP. A new one evicts the oldest from that IP, because a
+/// node shares its IP with its tasks, which must not be able to lock it out.
 pub const HANDSHAKES_PER_ADDRESS: usize = 256;
-/// How many callers may be in their handshake. The next one takes the place of the oldest, so that silent callers lock nobody out.
+/// Maximum number of pending handshakes in total. A new one evicts the oldest, so that stalled clients can't
+/// lock others out.
 const HANDSHAKES_MAX: usize = 8192;
 
-/// A connection from somebody whose certificate is the cluster's.
+/// A connection from a client whose certificate was signed by the cluster CA.
 pub type Accepted = io::Result<TlsStream<TcpStream>>;
 
-/// Where connections go: those of schedulers apart from all others.
+/// The queues for accepted connections, which keep schedulers separate from all other clients.
 #[derive(Debug, Clone)]
 pub struct Doors {
-    /// For schedulers.
+    /// Receives connections from schedulers.
     pub schedulers: mpsc::Sender<Accepted>,
-    /// For nodes and users.
+    /// Receives connections from nodes and users.
     pub others: mpsc::Sender<Accepted>,
 }
 
 impl Credentials {
-    /// Accepts connections for ever.
+    /// Returns a future that accepts TLS connections forever, and sends each to the queue for its client.
     ///
     /// # Errors
-    /// The certificates are malformed.
+    /// Fails if the certificates are malformed.
     pub fn accept(
         &self,
         listener: TcpListener,
@@ -56,7 +57,7 @@ impl Credentials {
                 match listener.accept().await {
                     Ok((tcp, from)) => handshakes.begin(from.ip(), let_in(tcp, tls.clone(), doors.clone())),
                     Err(error) => {
-                        tracing::warn!("accept a connection: {error}");
+                        tracing::warn!("failed to accept a connection: {error}");
                         sleep(PAUSE).await;
                     }
                 }
@@ -64,10 +65,10 @@ impl Credentials {
         })
     }
 
-    /// Accepts connections on a task of its own, for a server that treats all callers alike.
+    /// Accepts TLS connections in a background task, for a server that treats all clients alike.
     ///
     /// # Errors
-    /// The certificates are malformed.
+    /// Fails if the certificates are malformed.
     pub fn incoming(&self, listener: TcpListener) -> Result<ReceiverStream<Accepted>, ChannelError> {
         let (door, callers) = mpsc::channel(1);
         tokio::spawn(self.accept(listener, Doors { schedulers: door.clone(), others: door })?);
@@ -85,12 +86,13 @@ impl Credentials {
     }
 }
 
-/// The callers who haven't shown a certificate yet, oldest first.
+/// The pending TLS handshakes, oldest first.
 #[derive(Default)]
 struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
 
 impl Handshakes {
-    /// Runs a handshake, and makes room for it if necessary. Dropping a handshake closes its connection.
+    /// Spawns a handshake, and evicts the oldest one if a limit is reached. Evicting a handshake closes its
+    /// connection.
     fn begin(&mut self, from: IpAddr, handshake: impl Future<Output = ()> + Send + 'static) {
         self.0.retain(|(_, task)| !task.is_finished());
         let same = |(address, _): &(IpAddr, _)| *address == from;
@@ -100,14 +102,14 @@ impl Handshakes {
             (self.0.len() >= HANDSHAKES_MAX).then_some(0)
         };
         if let Some((address, task)) = oldest.and_then(|at| self.0.remove(at)) {
-            tracing::debug!(%address, "turn a caller away: too many handshakes are unfinished");
+            tracing::debug!(%address, "dropping a connection: too many pending TLS handshakes");
             task.abort();
         }
         self.0.push_back((from, tokio::spawn(handshake).abort_handle()));
     }
 }
 
-/// Lets a caller in who is one of the cluster's.
+/// Performs the TLS handshake, and queues the connection if the client belongs to the cluster.
 async fn let_in(tcp: TcpStream, tls: TlsAcceptor, doors: Doors) {
     let shaken = async {
         tcp.set_nodelay(true)?;
@@ -115,8 +117,8 @@ async fn let_in(tcp: TcpStream, tls: TlsAcceptor, doors: Doors) {
     };
     match timeout(HANDSHAKE_TIMEOUT, shaken).await {
         Ok(Ok(stream)) => doors.open(stream).await,
-        Ok(Err(error)) => tracing::debug!("a caller's handshake: {error}"),
-        Err(_) => tracing::debug!("a caller hasn't finished its handshake in time"),
+        Ok(Err(error)) => tracing::debug!("TLS handshake failed: {error}"),
+        Err(_) => tracing::debug!("TLS handshake timed out"),
     }
 }
 
@@ -128,7 +130,7 @@ impl Doors {
             Some(Ok(Peer::Scheduler(_)))
         );
         let door = if is_scheduler { &self.schedulers } else { &self.others };
-        // Nobody serves any more when this process ends.
+        // The receiver is gone only while the process shuts down.
         let _ = door.send(Ok(stream)).await;
     }
 }
@@ -151,7 +153,7 @@ mod tests {
             (handshakes.0.len(), handshakes.0.back().unwrap().0 == from)
         };
         assert_eq!(flood(0), (HANDSHAKES_PER_ADDRESS, true));
-        assert!(timeout(HANDSHAKE_TIMEOUT, closed).await.is_ok(), "the oldest makes room");
+        assert!(timeout(HANDSHAKE_TIMEOUT, closed).await.is_ok(), "the oldest handshake must be evicted");
         for host in 1..32 {
             flood(host);
         }

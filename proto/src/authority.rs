@@ -1,7 +1,8 @@
-//! A cluster's certificate authority: its key and certificate in a directory, and what it signs.
+//! The cluster's certificate authority (CA): stores its key and certificate in a directory, and issues
+//! certificates.
 //!
-//! Keys are written for their owner only, before the certificate that makes them useful, and appear in no
-//! output. What exists is never replaced: a cluster goes on trusting what it trusted before.
+//! Private keys are readable only by their owner, are written before their certificate, and never appear in
+//! output. An existing CA or certificate is never replaced, so the cluster's trust does not change.
 
 use crate::tls::{Credentials, Peer, SERVER_NAME};
 use rcgen::{
@@ -14,27 +15,28 @@ use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The file with the key by which schedulers encrypt secrets. The authority and every scheduler have the same one.
+/// The file with the key that schedulers use to encrypt secrets. The CA directory and every scheduler have
+/// the same key.
 pub const SECRETS_KEY_FILE: &str = "secrets.key";
 
-/// A CA that can sign.
+/// The cluster's certificate authority, with its signing key loaded.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
     dir: PathBuf,
 }
 
-/// Whom a certificate is for.
+/// The subject of a certificate to be issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// Who it says its holder is.
+    /// The identity that the certificate asserts.
     pub peer: Peer,
-    /// Where it serves; empty for one that doesn't.
+    /// The IPs on which the subject serves. Empty for a client.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Holder {
-    /// Its common name: `scheduler-1`, a node's or a user's name.
+    /// The certificate's common name: `scheduler-1`, a node name or a user name.
     fn name(&self) -> String {
         match &self.peer {
             Peer::Scheduler(id) => format!("scheduler-{id}"),
@@ -61,46 +63,41 @@ impl Holder {
     }
 }
 
-/// A CA couldn't be made or used, or a certificate couldn't be made.
+/// Failure to create or load the CA, or to issue a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// There is no CA.
-    #[error("no certificate authority in {0}: make one with `clusterctl cluster init`")]
+    /// The directory contains no CA.
+    #[error("no certificate authority in {0}: create one with `clusterctl cluster init`")]
     Absent(PathBuf),
-    /// A certificate is there already.
-    #[error("{0} has a certificate: move that directory away to get another")]
+    /// The directory already contains a certificate.
+    #[error("a certificate already exists in {0}: move that directory away to issue a new one")]
     Exists(PathBuf),
     /// The CA's files can't be read.
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         #[source]
         cause: std::io::Error,
     },
     /// A file or directory can't be written.
-    #[error("write {path}")]
+    #[error("failed to write {path}")]
     Write {
-        /// The file or directory.
         path: PathBuf,
-        /// Why not.
         #[source]
         cause: std::io::Error,
     },
-    /// The CA's files are damaged, or a name can't be in a certificate.
-    #[error("make the certificate of {name}")]
+    /// The CA's files are corrupt, or a name is not valid in a certificate.
+    #[error("failed to create the certificate for {name}")]
     Sign {
-        /// Whose.
+        /// The certificate's subject, or the path of the corrupt CA certificate.
         name: String,
-        /// Why not.
         #[source]
         cause: rcgen::Error,
     },
 }
 
 impl Authority {
-    /// The CA in a directory, made if it isn't there.
+    /// Loads the CA from `dir`, or creates it if it does not exist.
     pub fn ensure(dir: &Path) -> Result<Self, AuthorityError> {
         match Self::load(dir) {
             Err(AuthorityError::Absent(_)) => Self::create(dir),
@@ -108,7 +105,7 @@ impl Authority {
         }
     }
 
-    /// The CA in a directory.
+    /// Loads the CA from `dir`.
     pub fn load(dir: &Path) -> Result<Self, AuthorityError> {
         let file = certificate_file(dir);
         if !file.exists() {
@@ -136,7 +133,8 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params, key), certificate, dir: dir.to_owned() })
     }
 
-    /// Puts `ca.pem`, `cert.pem` and `key.pem` into a directory that has no certificate. A scheduler gets [`SECRETS_KEY_FILE`], too.
+    /// Issues a certificate, and writes `ca.pem`, `cert.pem` and `key.pem` to `dir`, which must not have a
+    /// certificate yet. A scheduler also gets [`SECRETS_KEY_FILE`].
     pub fn issue(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
         if dir.join("cert.pem").exists() {
             return Err(AuthorityError::Exists(dir.to_owned()));
@@ -149,7 +147,7 @@ impl Authority {
         write(&dir.join("cert.pem"), &cert, 0o644)
     }
 
-    /// A new certificate and its key, in memory.
+    /// Issues a certificate and its private key without writing them to disk.
     pub fn credentials(&self, holder: &Holder) -> Result<Credentials, AuthorityError> {
         let failed = |cause| AuthorityError::Sign { name: holder.name(), cause };
         let key = KeyPair::generate().map_err(failed)?;
@@ -166,7 +164,7 @@ impl Authority {
         })
     }
 
-    /// As [`Authority::issue`], but a directory that has a certificate keeps it.
+    /// Like [`Authority::issue`], but keeps an existing certificate instead of failing.
     pub fn ensure_issued(&self, holder: &Holder, dir: &Path) -> Result<(), AuthorityError> {
         match self.issue(holder, dir) {
             Err(AuthorityError::Exists(_)) => self.share_secrets_key(holder, dir),
@@ -174,13 +172,14 @@ impl Authority {
         }
     }
 
-    /// The key by which schedulers encrypt secrets: 32 random bytes, in hexadecimal. It is made if the authority has none.
+    /// Returns the key that schedulers use to encrypt secrets, and generates it if needed. The key is 32
+    /// random bytes, in hexadecimal.
     pub fn ensure_secrets_key(&self) -> Result<String, AuthorityError> {
         let file = self.dir.join(SECRETS_KEY_FILE);
         if !file.exists() {
             let failed = |_| AuthorityError::Write {
                 path: file.clone(),
-                cause: std::io::Error::other("no random numbers"),
+                cause: std::io::Error::other("failed to generate random bytes"),
             };
             let key: [u8; 32] =
                 ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(failed)?.expose();
@@ -206,7 +205,8 @@ fn key_file(dir: &Path) -> PathBuf {
     dir.join("ca-key.pem")
 }
 
-/// Valid for longer than the software, and from long ago, so that a wrong clock does no harm.
+/// Certificate parameters with a validity period from 2020 to 2040, so that neither expiry nor a wrong clock
+/// breaks the cluster.
 fn valid_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = rcgen::date_time_ymd(2020, 1, 1);
@@ -224,11 +224,12 @@ fn read(file: &Path) -> Result<String, AuthorityError> {
     fs::read_to_string(file).map_err(|cause| AuthorityError::Read { path: file.to_owned(), cause })
 }
 
-/// Writes a whole file with this mode, or none.
+/// Atomically writes a file with the given mode.
 fn write(file: &Path, text: &[u8], mode: u32) -> Result<(), AuthorityError> {
     let fresh = file.with_extension("new");
     let written = || -> std::io::Result<()> {
-        // A file that is there may be a link, or another user's. If it can't be removed, the next step fails.
+        // An existing temporary file may be a symlink or belong to another user. If it can't be removed, the
+        // open fails.
         let _ = fs::remove_file(&fresh);
         let mut options = fs::OpenOptions::new();
         options.write(true).create_new(true).mode(mode);
@@ -277,7 +278,7 @@ mod tests {
         let first = Authority::ensure(&at("ca")).unwrap();
         first.issue(&node("a"), &at("a")).unwrap();
         let before = fs::read(at("a/cert.pem")).unwrap();
-        // A machine that joins later is signed by the CA that is there.
+        // The existing CA signs the certificate of a machine that joins later.
         let again = Authority::ensure(&at("ca")).unwrap();
         again.issue(&node("b"), &at("b")).unwrap();
         assert_eq!(fs::read(at("b/ca.pem")).unwrap(), fs::read(at("a/ca.pem")).unwrap());

@@ -1,8 +1,8 @@
-//! Connections that lead to somebody in particular.
+//! Client connections that verify the server's identity.
 //!
-//! Every certificate of the cluster is good for a server, too, so that a node
-//! whose key was stolen could pose as a scheduler to those who only ask for
-//! the CA. Here the server's URI name is checked before a byte is sent.
+//! Every certificate in the cluster is also valid as a server certificate, so a stolen node key could
+//! impersonate a scheduler to a client that only checks the CA. This module also checks the server's URI SAN
+//! before any data is sent.
 
 use crate::tls::{Credentials, Peer, SERVER_NAME, endpoint};
 use hyper_util::rt::TokioIo;
@@ -17,10 +17,10 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// Whom a connection must lead to.
+/// The identity that the server of a connection must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Whom {
-    /// This one.
+    /// Exactly the given scheduler, node or user.
     Exactly(Peer),
     /// Any of the schedulers.
     AnyScheduler,
@@ -39,7 +39,7 @@ impl fmt::Display for Whom {
 }
 
 impl Whom {
-    /// Whether it is somebody.
+    /// Whether `peer` has the expected identity.
     pub fn is(&self, peer: &Peer) -> bool {
         match self {
             Whom::Exactly(expected) => expected == peer,
@@ -49,34 +49,31 @@ impl Whom {
     }
 }
 
-/// Why there is no channel. A peer that can't be reached or is the wrong one
-/// shows only when the channel is used.
+/// Failure to create a gRPC channel. An unreachable or unexpected peer is only detected when the channel is
+/// used.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
-    /// Not `host:port`.
-    #[error("{address:?} is not an address")]
+    /// The address is not of the form `host:port`.
+    #[error("invalid address {address:?}: expected host:port")]
     Address {
-        /// What was given.
         address: String,
-        /// Why not.
         #[source]
         cause: tonic::transport::Error,
     },
-    /// A PEM file without what it should hold.
-    #[error("read the {what} from its PEM file")]
+    /// A PEM file lacks the expected certificate or key.
+    #[error("failed to read the {what} from its PEM file")]
     Pem {
-        /// Which.
+        /// The item that was expected, such as `certificate` or `key`.
         what: &'static str,
-        /// Why not.
         #[source]
         cause: rustls::pki_types::pem::Error,
     },
-    /// Certificates that don't fit.
-    #[error("set up TLS")]
+    /// The TLS library rejected the certificates or the key.
+    #[error("failed to set up TLS")]
     Tls(#[from] rustls::Error),
 }
 
-/// Whom to trust and what to show, as TLS wants it.
+/// The trust roots, certificate chain and private key, parsed for rustls.
 pub(crate) struct Parsed {
     pub(crate) roots: RootCertStore,
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -84,19 +81,19 @@ pub(crate) struct Parsed {
 }
 
 impl Credentials {
-    /// A channel to `host:port` that connects when first used and again when
-    /// it broke, and never speaks to anybody else.
+    /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and only accepts a
+    /// server with the expected identity.
     ///
     /// # Errors
-    /// The address or the certificates are malformed.
+    /// Fails if the address or the certificates are malformed.
     pub fn channel_to(&self, address: &str, whom: Whom) -> Result<Channel, ChannelError> {
         self.channel_with(address, whom, |endpoint| endpoint)
     }
 
-    /// [`Credentials::channel_to`], with other settings than ours.
+    /// Like [`Credentials::channel_to`], but lets `settings` override the default endpoint settings.
     ///
     /// # Errors
-    /// The address or the certificates are malformed.
+    /// Fails if the address or the certificates are malformed.
     pub fn channel_with(
         &self,
         address: &str,
@@ -105,7 +102,7 @@ impl Credentials {
     ) -> Result<Channel, ChannelError> {
         let config = Arc::new(self.rustls_client()?);
         let malformed = |cause| ChannelError::Address { address: address.into(), cause };
-        // TLS is the connector's business; to the endpoint this is plain HTTP/2.
+        // The connector handles TLS, so the endpoint sees plain HTTP/2.
         let endpoint = settings(endpoint(format!("http://{address}")).map_err(malformed)?);
         let address: Arc<str> = address.into();
         let connector = tower::service_fn(move |_| connect(config.clone(), address.clone(), whom.clone()));
@@ -123,7 +120,7 @@ impl Credentials {
     pub(crate) fn parse(&self) -> Result<Parsed, ChannelError> {
         let pem = |what| move |cause| ChannelError::Pem { what, cause };
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(&self.ca).map_err(pem("CA's certificate"))?)?;
+        roots.add(CertificateDer::from_pem_slice(&self.ca).map_err(pem("CA certificate"))?)?;
         let chain = CertificateDer::pem_slice_iter(&self.cert).collect::<Result<_, _>>();
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(pem("key"))?;
         Ok(Parsed { roots, chain: chain.map_err(pem("certificate"))?, key })
@@ -143,9 +140,9 @@ async fn connect(
     let peer = certificates.first().map(|leaf| Peer::of_certificate(leaf));
     match peer {
         Some(Ok(peer)) if whom.is(&peer) => Ok(TokioIo::new(tls)),
-        Some(Ok(peer)) => Err(refused(&format!("{address} is {peer}, not {whom}"))),
+        Some(Ok(peer)) => Err(refused(&format!("the server at {address} is {peer}, not {whom}"))),
         Some(Err(error)) => Err(refused(&format!("{address}: {error}"))),
-        None => Err(refused(&format!("{address} shows no certificate"))),
+        None => Err(refused(&format!("the server at {address} presented no certificate"))),
     }
 }
 

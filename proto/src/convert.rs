@@ -1,7 +1,7 @@
-//! Wire to model and back.
+//! Conversions between protobuf messages and model types.
 //!
-//! From the model to the wire nothing can fail: `From`. From the wire every
-//! field is checked: `TryFrom`, whose error names the field.
+//! Converting from model to wire is infallible and uses `From`. Converting from wire to model validates every
+//! field and uses `TryFrom`, whose error names the invalid field.
 
 mod agent;
 mod checkpoint;
@@ -22,7 +22,7 @@ pub use usage::{histories_from_wire, histories_to_wire, report_from_wire, report
 
 use dray_model::validate::Violation;
 
-/// Wire enumerations that must be set.
+/// Implements the conversions for a protobuf enum whose `UNSPECIFIED` value is an error.
 macro_rules! enumeration {
     ($model:ty, $wire:ident, $field:literal, { $($variant:ident = $on_wire:ident),+ }) => {
         impl From<$model> for wire::$wire {
@@ -35,7 +35,7 @@ macro_rules! enumeration {
             type Error = $crate::convert::Invalid;
             fn try_from(value: wire::$wire) -> Result<Self, $crate::convert::Invalid> {
                 match value {
-                    wire::$wire::Unspecified => Err($crate::convert::Invalid::field($field, "is missing")),
+                    wire::$wire::Unspecified => Err($crate::convert::Invalid::field($field, "is required")),
                     $(wire::$wire::$on_wire => Ok(<$model>::$variant)),+
                 }
             }
@@ -44,27 +44,27 @@ macro_rules! enumeration {
 }
 use enumeration;
 
-/// A message that can't be used.
+/// A protobuf message that failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
 pub struct Invalid {
-    /// Every field that is wrong; never empty.
+    /// One violation for each invalid field; never empty.
     pub violations: Vec<Violation>,
 }
 
 impl Invalid {
-    /// One wrong field.
+    /// Creates a validation error for a single field.
     pub fn field(field: impl Into<String>, problem: impl Into<String>) -> Invalid {
         Invalid { violations: vec![Violation { field: field.into(), problem: problem.into() }] }
     }
 }
 
-/// A field that has to be there.
+/// Unwraps a required field, or returns an error that names it.
 fn required<T>(value: Option<T>, field: &str) -> Result<T, Invalid> {
-    value.ok_or_else(|| Invalid::field(field, "is missing"))
+    value.ok_or_else(|| Invalid::field(field, "is required"))
 }
 
-/// A field that is written as text.
+/// Parses a string field, or returns an error that names it.
 fn parsed<T>(text: &str, field: &str) -> Result<T, Invalid>
 where
     T: std::str::FromStr,
@@ -73,21 +73,21 @@ where
     text.parse().map_err(|e: T::Err| Invalid::field(field, format!("{text:?}: {e}")))
 }
 
-/// Each message of a list.
+/// Converts each message of a repeated field.
 fn each<W, M: TryFrom<W, Error = Invalid>>(list: Vec<W>) -> Result<Vec<M>, Invalid> {
     list.into_iter().map(M::try_from).collect()
 }
 
-/// A known value of an enumeration other than `UNSPECIFIED`.
+/// Decodes a protobuf enum, rejecting unknown values and `UNSPECIFIED`.
 fn known<E: TryFrom<i32>>(number: i32, field: &str) -> Result<E, Invalid> {
-    let unknown = || Invalid::field(field, format!("{number} is not a known value"));
+    let unknown = || Invalid::field(field, format!("unsupported value {number}"));
     if number == 0 {
         return Err(unknown());
     }
     E::try_from(number).map_err(|_| unknown())
 }
 
-/// A number from the wire as the model's enumeration.
+/// Decodes a required protobuf enum into the model's enum.
 fn enumerated<W, M>(number: i32, field: &str) -> Result<M, Invalid>
 where
     W: TryFrom<i32>,

@@ -1,11 +1,13 @@
-//! Dray's wire contract.
+//! Dray's gRPC API and transport security.
 //!
-//! [`v1`] is generated from `dray/v1/*.proto`; [`convert`] is the only
-//! passage between wire and model, and the only validator of what comes from
-//! outside; [`tls`] says who is at the other end of a connection and
-//! [`connect`] sees to it that it is the right one; [`accept`] lets callers in,
-//! [`search`] finds the leader;
-//! [`authority`] makes the certificates that this rests on; [`status`] carries field-by-field errors.
+//! - [`v1`] is generated from `dray/v1/*.proto`.
+//! - [`convert`] is the only path between wire and model types, and the only validator of external input.
+//! - [`tls`] identifies the peer of a connection.
+//! - [`connect`] opens connections and verifies the server's identity.
+//! - [`accept`] accepts incoming connections.
+//! - [`search`] finds the leader.
+//! - [`authority`] issues the certificates.
+//! - [`status`] carries per-field errors in gRPC statuses.
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +20,7 @@ pub mod status;
 pub mod tls;
 pub mod version;
 
-/// Shows only the host, so that no password reaches a log.
+/// Prints only the registry's host, so that passwords never appear in logs.
 impl std::fmt::Debug for v1::Registry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Registry").field("host", &self.host).finish_non_exhaustive()

@@ -1,7 +1,7 @@
-//! Looks for the leading scheduler, as an agent does when it has lost it, and begins a session there.
+//! Leader discovery: finds the leading scheduler, and opens an agent session with it.
 //!
-//! Thousands of agents look at the same time. So a connection that one has made is used again until the leader is found, and while
-//! there is none, each asks less and less often.
+//! Thousands of agents search at the same time after a leader is lost. Each agent therefore reuses its
+//! connections until it finds the leader, and backs off exponentially while there is none.
 
 use crate::connect::{ChannelError, Whom};
 use crate::status::leader_hint;
@@ -18,46 +18,46 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-/// The shortest and the longest pause between two questions.
+/// Minimum and maximum back-off between connection attempts.
 const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
-/// Largest message from a scheduler: a node's whole assignment.
+/// Maximum size of a message from a scheduler. It must fit a node's full assignment.
 const MESSAGE_MAX: usize = 64 << 20;
-/// Messages to the scheduler that may wait.
+/// Capacity of the queue of outgoing messages to the scheduler.
 const QUEUE: usize = 64;
 
-/// A session that the leader has begun with a node.
+/// An open session between a node's agent and the leader.
 #[derive(Debug)]
 pub struct Attached {
     /// The leader's address.
     pub scheduler: String,
-    /// What the agent says.
+    /// Sends messages to the leader.
     pub say: mpsc::Sender<AgentMessage>,
-    /// What it hears; first comes a welcome.
+    /// Messages from the leader. The first is a `Welcome`.
     pub hear: Streaming<SchedulerMessage>,
 }
 
-/// Why there is no session.
+/// Failure to open a session with the leader.
 #[derive(Debug, thiserror::Error)]
 pub enum SearchError {
-    /// The scheduler's address or the certificates can't be used.
+    /// The scheduler's address or the certificates are malformed.
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    /// The scheduler at this address didn't answer in time.
-    #[error("{0} doesn't answer")]
+    /// The scheduler at this address did not respond in time.
+    #[error("timed out waiting for scheduler {0}")]
     Silent(String),
-    /// The scheduler refused to begin a session with this node.
+    /// The scheduler refused to open a session with this node.
     #[error("{scheduler}: {}: {}", .status.code(), .status.message())]
     Refused {
         /// The scheduler's address.
         scheduler: String,
-        /// The gRPC status with which the scheduler refused the session. Its message says why.
+        /// The gRPC status that the scheduler returned. Its message gives the reason.
         status: Status,
     },
 }
 
 impl SearchError {
-    /// The scheduler's message, if it refused the agent for a reason that only an operator can remove.
+    /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.
     pub fn lasting_refusal(&self) -> Option<&str> {
         let SearchError::Refused { status, .. } = self else { return None };
         let reason = crate::status::details(status).reason;
@@ -66,22 +66,23 @@ impl SearchError {
     }
 }
 
-/// One search after the other, for as long as an agent runs.
+/// Finds the leader whenever an agent needs a new session. Lives as long as the agent.
 #[derive(Debug)]
 pub struct Search {
     credentials: Credentials,
     settings: fn(Endpoint) -> Endpoint,
     schedulers: Vec<SocketAddr>,
-    /// Which of them is asked next.
+    /// Index of the next scheduler to try.
     next: usize,
-    /// Whom a scheduler has named as the leader.
+    /// The leader's address, if a follower has provided it.
     named: Option<String>,
     pause: Duration,
     channels: BTreeMap<String, Channel>,
 }
 
 impl Search {
-    /// Asks these schedulers, beginning with the one of this number, over connections with these settings.
+    /// Creates a leader discovery that tries `schedulers` in turn, starting at index `first`. `settings`
+    /// configures each connection.
     pub fn new(
         credentials: Credentials,
         schedulers: &[SocketAddr],
@@ -93,16 +94,17 @@ impl Search {
         Search { credentials, settings, schedulers, next: first, named, pause: PAUSES[0], channels }
     }
 
-    /// Asks one scheduler for a session, and if it names the leader, that one; each may take so long to answer.
+    /// Requests a session from the next scheduler, and follows any redirect to the leader. The timeout
+    /// applies to each attempt.
     ///
     /// # Errors
-    /// The last one that was asked is of no use: [`Search::pause`] before the next.
+    /// Fails if the last scheduler tried refused or timed out. Call [`Search::pause`] before retrying.
     pub async fn attach(&mut self, hello: Hello, patience: Duration) -> Result<Attached, SearchError> {
         loop {
             let (scheduler, channel) = self.whom_to_ask()?;
             let mut client = AgentSessionClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
             let (say, said) = mpsc::channel(QUEUE);
-            // The queue is empty, and its other end is right here.
+            // Cannot fail: the queue is empty and its receiver is still in scope.
             let _ = say.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });
             let status = match timeout(patience, client.attach(ReceiverStream::new(said))).await {
                 Ok(Ok(answer)) => {
@@ -119,7 +121,7 @@ impl Search {
         }
     }
 
-    /// The scheduler to ask now, and how to reach it.
+    /// Returns the address of the next scheduler to try, and a channel to it.
     fn whom_to_ask(&mut self) -> Result<(String, Channel), ChannelError> {
         let next = || self.schedulers[self.next % self.schedulers.len()].to_string();
         let address = self.named.take().unwrap_or_else(next);
@@ -131,13 +133,13 @@ impl Search {
         Ok((address, channel))
     }
 
-    /// The one that was asked leads. Connections to others are closed.
+    /// Resets the back-off once the leader is found, and closes the connections to all other schedulers.
     fn found(&mut self, leader: &str) {
         self.pause = PAUSES[0];
         self.channels.retain(|address, _| address == leader);
     }
 
-    /// The one that was asked is of no use. Waits a while before the next.
+    /// Advances to the next scheduler after a failed attempt, and sleeps with exponential back-off.
     pub async fn pause(&mut self) {
         self.next += 1;
         tokio::time::sleep(self.pause).await;

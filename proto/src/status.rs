@@ -1,28 +1,28 @@
-//! Errors on the wire: a status whose details name what is wrong.
+//! gRPC error statuses with machine-readable details.
 
 use crate::convert::Invalid;
 use crate::v1::{ErrorDetails, FieldViolation};
 use prost::Message;
 use tonic::{Code, Status};
 
-/// The metadata key under which a follower names the leader's address.
+/// The metadata key in which a follower returns the leader's address.
 pub const LEADER_KEY: &str = "dray-leader";
 
-/// The reason with which an agent says that it can't connect to a registry.
+/// The error reason that an agent returns when it can't connect to a registry.
 pub const REGISTRY_UNREACHABLE: &str = "RegistryUnreachable";
 
-/// A status with a machine-readable reason.
+/// Builds a gRPC status with a machine-readable reason.
 pub fn with_reason(code: Code, reason: &str, message: impl Into<String>) -> Status {
     let details = ErrorDetails { reason: reason.into(), violations: Vec::new() };
     Status::with_details(code, message, details.encode_to_vec().into())
 }
 
-/// What a status says beyond its text.
+/// Decodes the error details of a gRPC status. Returns empty details if there are none.
 pub fn details(status: &Status) -> ErrorDetails {
     ErrorDetails::decode(status.details()).unwrap_or_default()
 }
 
-/// The answer of a scheduler that isn't the leader.
+/// The status that a follower returns for a leader-only call, with the leader's address if known.
 pub fn not_leader(leader: Option<&str>) -> Status {
     let mut status = with_reason(Code::FailedPrecondition, "NotLeader", "this scheduler is not the leader");
     if let Some(address) = leader.and_then(|text| text.parse().ok()) {
@@ -31,21 +31,22 @@ pub fn not_leader(leader: Option<&str>) -> Status {
     status
 }
 
-/// The leader's address, if that is what a status is about.
+/// The leader's address from a `NotLeader` status, if present.
 pub fn leader_hint(status: &Status) -> Option<&str> {
     status.metadata().get(LEADER_KEY)?.to_str().ok()
 }
 
-/// The first cause of a failed connection; `None` if the status is the other side's answer.
+/// The root cause of a transport failure. `None` if the server itself returned the status.
 pub fn root_cause(status: &Status) -> Option<String> {
     let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     causes.last().map(ToString::to_string)
 }
 
-/// What an agent has answered. If the connection has failed instead, says so in other words than those of HTTP/2.
+/// The error message for a failed call to an agent. Transport failures get a clearer message than the HTTP/2
+/// error alone.
 pub fn of_agent(status: &Status) -> String {
     match root_cause(status) {
-        Some(cause) => format!("its agent has ended or can't be reached ({cause})"),
+        Some(cause) => format!("the node's agent has exited or is unreachable ({cause})"),
         None => status.message().to_owned(),
     }
 }

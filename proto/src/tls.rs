@@ -1,8 +1,8 @@
-//! Mutual TLS: which certificate a process shows, and whom it is talking to.
+//! Mutual TLS: a process's own credentials, and the identity of its peer.
 //!
-//! Every TCP connection of a cluster is mutual TLS from the cluster's CA. A
-//! certificate's URI name says who its holder is:
-//! `dray://scheduler/<id>`, `dray://node/<name>` or `dray://user/<name>`.
+//! Every TCP connection between Dray's components uses mutual TLS with certificates from the cluster CA. A
+//! certificate's URI SAN identifies its holder: `dray://scheduler/<id>`, `dray://node/<name>` or
+//! `dray://user/<name>`.
 
 use dray_model::NodeName;
 use rustls::CipherSuite;
@@ -13,11 +13,11 @@ use std::time::Duration;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 
-/// The name that every server certificate carries, so that a client needn't
-/// know a server's host name: the URI name decides who it is.
+/// The DNS name in every server certificate. Clients need not know a server's host name, because the URI SAN
+/// determines its identity.
 pub const SERVER_NAME: &str = "dray";
 
-/// Who holds a certificate.
+/// The identity in a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
     /// A scheduler, by its Raft id.
@@ -53,25 +53,25 @@ impl std::str::FromStr for Peer {
     }
 }
 
-/// Why a certificate doesn't say who its holder is.
+/// Why no identity could be read from a peer's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// It isn't X.509.
-    #[error("the peer's certificate can't be parsed")]
+    /// The certificate is not valid X.509.
+    #[error("failed to parse the peer's certificate")]
     Malformed,
-    /// It has no name of ours.
-    #[error("the peer's certificate has no dray:// name")]
+    /// The certificate has no `dray://` URI SAN.
+    #[error("the peer's certificate has no dray:// URI name")]
     Nameless,
-    /// The name isn't one of ours.
-    #[error("{0:?} names nobody in a Dray cluster")]
+    /// The URI does not identify a scheduler, a node or a user.
+    #[error("{0:?} is not a valid Dray scheduler, node or user identity")]
     Unknown(String),
 }
 
 impl Peer {
-    /// Who holds a certificate in DER form.
+    /// Reads the identity from a DER-encoded certificate.
     ///
     /// # Errors
-    /// The certificate doesn't say.
+    /// Fails if the certificate is malformed or has no valid `dray://` URI SAN.
     pub fn of_certificate(der: &[u8]) -> Result<Peer, PeerError> {
         let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|_| PeerError::Malformed)?;
         let names = certificate.extensions().iter().find_map(|e| match e.parsed_extension() {
@@ -85,11 +85,11 @@ impl Peer {
         uri.ok_or(PeerError::Nameless)?.parse()
     }
 
-    /// Who sent a request: the certificate's holder, or the machine's root
-    /// where there is none because it came through the Unix socket.
+    /// Identifies the sender of a request by its client certificate. A request without TLS came through the
+    /// Unix socket, and is attributed to the user `root`.
     ///
     /// # Errors
-    /// The certificate doesn't say.
+    /// Returns `UNAUTHENTICATED` if the certificate has no valid identity.
     pub fn of_request<T>(request: &tonic::Request<T>) -> Result<Peer, tonic::Status> {
         match request.peer_certs().as_deref().map(Vec::as_slice) {
             Some([leaf, ..]) => {
@@ -101,27 +101,27 @@ impl Peer {
     }
 }
 
-/// Where a process' certificate files are.
+/// Paths of a process's TLS certificate files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Files {
     /// The cluster CA's certificate, PEM.
     pub ca: PathBuf,
-    /// The process' certificate, PEM.
+    /// The process's own certificate, PEM.
     pub cert: PathBuf,
-    /// Its private key, PEM.
+    /// The process's private key, PEM.
     pub key: PathBuf,
 }
 
-/// A certificate file that can't be read.
+/// Failure to read a certificate or key file.
 #[derive(Debug, thiserror::Error)]
-#[error("read {path}")]
+#[error("failed to read {path}")]
 pub struct FileError {
     path: PathBuf,
     #[source]
     cause: std::io::Error,
 }
 
-/// What a process shows and whom it trusts.
+/// A process's TLS credentials: its certificate and private key, and the CA that it trusts.
 #[derive(Clone)]
 pub struct Credentials {
     pub(crate) ca: Vec<u8>,
@@ -130,17 +130,14 @@ pub struct Credentials {
 }
 
 impl fmt::Debug for Credentials {
-    /// Without the key.
+    /// Omits all fields, so that the private key never appears in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials").finish_non_exhaustive()
     }
 }
 
 impl Credentials {
-    /// Reads the three files.
-    ///
-    /// # Errors
-    /// Names the file that can't be read.
+    /// Reads the CA certificate, the process's certificate and its private key from disk.
     pub fn load(files: &Files) -> Result<Credentials, FileError> {
         let read = |path: &Path| std::fs::read(path).map_err(|cause| FileError { path: path.into(), cause });
         Ok(Credentials { ca: read(&files.ca)?, cert: read(&files.cert)?, key: read(&files.key)? })
@@ -157,18 +154,18 @@ impl Credentials {
             .domain_name(SERVER_NAME)
     }
 
-    /// A channel to `host:port`, whoever of the cluster serves there, that
-    /// connects when first used and again when it broke. Who is to be somebody
-    /// in particular is reached with [`Credentials::channel_to`].
+    /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and accepts any
+    /// server with a cluster certificate. Use [`Credentials::channel_to`] to require a specific identity.
     ///
     /// # Errors
-    /// The address or the certificates are malformed.
+    /// Fails if the address or the certificates are malformed.
     pub fn channel(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
         Ok(endpoint(format!("https://{address}"))?.tls_config(self.client())?.connect_lazy())
     }
 }
 
-/// Keep-alive finds a dead peer within about ten seconds.
+/// Creates an endpoint with the default settings. Its keep-alive detects a dead peer within about ten
+/// seconds.
 pub(crate) fn endpoint(uri: String) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(uri)?
         .tcp_nodelay(true)
@@ -180,12 +177,12 @@ pub(crate) fn endpoint(uri: String) -> Result<Endpoint, tonic::transport::Error>
         .initial_connection_window_size(16 << 20))
 }
 
-/// Installs the process' cryptography; call once, first thing.
+/// Installs the process-wide rustls crypto provider. Call once at startup.
 pub fn install_crypto() {
     let mut provider = ring::default_provider();
-    // Processors compute SHA-256 by themselves, and SHA-384 not: a third of a handshake's time.
+    // Prefer SHA-256: CPUs accelerate it but not SHA-384, which accounts for a third of a handshake's time.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    // A second call finds one in place, which is as good.
+    // Fails only if a provider is already installed, which is harmless.
     let _ = provider.install_default();
 }
 

@@ -1,4 +1,4 @@
-//! The protocol versions that this release speaks.
+//! The protocol versions that this release supports.
 //!
 //! Until Dray 1.0 there is one version of each protocol. So that rolling upgrades stay tested, a daemon can simulate the next
 //! release: see [`simulates_next`].
@@ -12,14 +12,15 @@ pub const AGENT_PROTOCOL: u32 = 1;
 pub const SIMULATE_NEXT: (&str, &str) = ("DRAY_TEST_NEXT_VERSION", "this-cluster-is-disposable");
 
 /// Whether this daemon also supports the next cluster version and the next version of each protocol, which exist only in tests.
-/// Once all daemons of a cluster do, its version rises, and it refuses every real release.
+/// Once all daemons of a cluster do so, the cluster version is raised, and the cluster rejects every real
+/// release.
 pub fn simulates_next() -> bool {
     static IS_SET: LazyLock<bool> =
         LazyLock::new(|| std::env::var_os(SIMULATE_NEXT.0).is_some_and(|value| value == SIMULATE_NEXT.1));
     *IS_SET
 }
 
-/// The newest version that this daemon speaks of a protocol whose released version is `released`.
+/// The newest version that this daemon supports of a protocol whose released version is `released`.
 pub fn newest(released: u32) -> u32 {
     released + u32::from(simulates_next())
 }

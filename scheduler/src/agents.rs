@@ -1,4 +1,4 @@
-//! Channels to the nodes' agents, made when first used and kept.
+//! A cache of gRPC channels to node agents, created on first use.
 
 use dray_model::ids::NodeName;
 use dray_proto::connect::Whom;
@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Largest message to or from an agent.
+/// Maximum size in bytes of a gRPC message to or from an agent.
 pub const MESSAGE_MAX: usize = 16 << 20;
 
-/// Channels to the nodes' agents.
+/// Cached gRPC channels to node agents, keyed by node name and address.
 #[derive(Debug, Clone)]
 pub struct Agents {
     credentials: Credentials,
@@ -22,23 +22,23 @@ pub struct Agents {
 }
 
 impl Agents {
-    /// No channel is there yet. The credentials are this scheduler's.
+    /// Creates an empty cache that connects with this scheduler's TLS credentials.
     pub fn new(credentials: Credentials) -> Agents {
         Agents { credentials, channels: Arc::default() }
     }
 
-    /// A client of a node's agent, which serves at an address.
+    /// Returns a `Peer` service client for the agent of `node` at `address`.
     ///
     /// # Errors
-    /// The certificates can't be used.
+    /// Fails if the TLS certificates are invalid.
     pub fn of(&self, node: &NodeName, address: SocketAddr) -> Result<PeerClient<Channel>, Status> {
         self.channel(node, address).map(peer)
     }
 
-    /// A client for the images of a node's agent.
+    /// Returns a `NodeImages` service client for the agent of `node` at `address`.
     ///
     /// # Errors
-    /// The certificates can't be used.
+    /// Fails if the TLS certificates are invalid.
     pub fn images_of(
         &self,
         node: &NodeName,
@@ -47,10 +47,10 @@ impl Agents {
         Ok(NodeImagesClient::new(self.channel(node, address)?).max_decoding_message_size(MESSAGE_MAX))
     }
 
-    /// The channel to a node's agent, which serves at an address.
+    /// Returns the cached channel to the agent of `node` at `address`, creating the channel if needed.
     ///
     /// # Errors
-    /// The certificates can't be used.
+    /// Fails if the TLS certificates are invalid.
     pub fn channel(&self, node: &NodeName, address: SocketAddr) -> Result<Channel, Status> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let channel = match channels.get(&(node.clone(), address)) {
@@ -58,7 +58,7 @@ impl Agents {
             None => {
                 let whom = Whom::Exactly(Peer::Node(node.clone()));
                 let channel = self.credentials.channel_to(&address.to_string(), whom);
-                let channel = channel.map_err(|e| Status::internal(format!("agent of {node}: {e}")))?;
+                let channel = channel.map_err(|e| Status::internal(format!("failed to create a channel to the agent on {node}: {e}")))?;
                 channels.insert((node.clone(), address), channel.clone());
                 channel
             }
@@ -67,7 +67,7 @@ impl Agents {
     }
 }
 
-/// A client of the service `Peer` on a channel to an agent.
+/// Wraps a channel to an agent in a `Peer` service client.
 pub fn peer(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel).max_decoding_message_size(MESSAGE_MAX).max_encoding_message_size(MESSAGE_MAX)
 }

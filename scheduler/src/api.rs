@@ -1,9 +1,8 @@
-//! The user's API. Every service here checks what came over the wire, reads
-//! or proposes through [`Cluster`], and renders the state; none of them
-//! decides anything.
+//! The user-facing gRPC API. Each service validates the request, reads or proposes through [`Cluster`], and
+//! renders the state. Services make no scheduling decisions.
 //!
-//! Each kind of object has one file: its service, how users see an object, and what a watch sends of it. A new kind is a new
-//! file, and one name in [`Api::add_to`].
+//! Each object kind has one file with its service, its API representation and its watch. To add a kind, add a
+//! file and register the service in [`Api::add_to`].
 
 mod agents;
 mod audit;
@@ -53,12 +52,12 @@ use wire::tasks_server::TasksServer;
 use wire::volumes_server::VolumesServer;
 use wire::workloads_server::WorkloadsServer;
 
-/// Most bytes of one request.
+/// Maximum size of an API request.
 const REQUEST_MAX: usize = 4 << 20;
-/// Most bytes of a request that only names something.
+/// Maximum size of a request that carries only an object name.
 pub const SHORT_REQUEST_MAX: usize = 16 << 10;
 
-/// What every service of the API works with.
+/// The shared context that implements every API service.
 #[derive(Debug, Clone)]
 pub struct Api {
     cluster: Cluster,
@@ -69,12 +68,12 @@ pub struct Api {
 }
 
 impl Api {
-    /// The API over a cluster; `credentials` are for the agents.
+    /// Creates the API for a cluster. `credentials` authenticate calls to node agents.
     pub fn new(cluster: Cluster, credentials: Credentials, transfers: Transfers) -> Api {
         Api { cluster, agents: Agents::new(credentials), transfers, user: None }
     }
 
-    /// Adds all services. They are for users only, but for the one from which nodes fetch secrets.
+    /// Registers all API services. Only users may call them, except `NodeSecrets`, which only nodes may call.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($server:ident),+) => {$(
@@ -89,13 +88,14 @@ impl Api {
         routes.add_service(InterceptedService::new(secrets, nodes_only));
     }
 
-    /// Reads the state as of now or later.
+    /// Performs a linearizable read of the cluster state.
     async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
         self.cluster.settle().await?;
         Ok(self.cluster.handle().view(read))
     }
 
-    /// Reads the state for a list. A caller who is content with what is last known needs no leader.
+    /// Reads the state for a list request. With `last_known`, serves a possibly stale local read that needs
+    /// no leader.
     async fn read_list<T>(
         &self,
         request: &wire::ListRequest,
@@ -104,8 +104,8 @@ impl Api {
         if request.last_known { Ok(self.cluster.handle().view(read)) } else { self.read(read).await }
     }
 
-    /// Writes and then reads; with `validate_only`, in a copy of the state
-    /// that is thrown away.
+    /// Proposes `op`, then calls `read` on the resulting state. With `validate_only`, performs a dry run on a
+    /// copy of the state.
     async fn write<T>(
         &self,
         op: Op,
@@ -122,7 +122,7 @@ impl Api {
     }
 }
 
-/// Writes to a copy of the state, and then reads that copy.
+/// Applies `op` to a copy of the state and calls `read` on the result.
 fn rehearse<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) -> Result<T, Status> {
     let next = state.applied() + 1;
     let outcome = apply(&mut state, next, &Command::new(unix_ms(), op));
@@ -130,14 +130,14 @@ fn rehearse<T>(mut state: State, op: Op, read: impl FnOnce(&State, Reply) -> T) 
     Ok(read(&state, reply))
 }
 
-/// What every mutation takes.
+/// Options common to all mutating requests.
 #[derive(Clone)]
 struct WriteOptions {
     request_id: String,
     validate_only: bool,
 }
 
-/// An object that was written a moment ago and is gone already.
+/// Returns the error for an object that was deleted between the write and the read that follows.
 fn gone(what: &str) -> Status {
-    Status::aborted(format!("{what} was removed meanwhile"))
+    Status::aborted(format!("{what} was deleted concurrently"))
 }

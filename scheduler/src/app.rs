@@ -1,4 +1,4 @@
-//! One scheduler from its start to its end.
+//! Startup, wiring and graceful shutdown of the scheduler daemon.
 
 use crate::agents::Agents;
 use crate::api::Api;
@@ -26,18 +26,19 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-/// Log entries kept behind a snapshot, for followers that are a little behind.
+/// Number of Raft log entries retained behind a snapshot, so that slightly lagging followers can catch up.
 const ENTRIES_KEPT: u64 = 2_000;
-/// How often the schedulers compare their states, if anything has changed. Each comparison takes a snapshot.
+/// Interval between state consistency checks among the schedulers, if the state has changed. Each check takes
+/// a snapshot.
 const COMPARE_INTERVAL_MS: u64 = 60_000;
-/// How long an orderly stop waits for another leader, and then for calls.
+/// How long a graceful shutdown waits for a leadership transfer, and then for in-flight RPCs.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Runs until SIGTERM or SIGINT. The runtime `links` serves the other schedulers and nobody else: however many nodes there are and
-/// whatever they want at once, no heartbeat between schedulers waits for it.
+/// Runs the scheduler until SIGTERM or SIGINT. The `links` runtime serves only the other schedulers, so Raft
+/// heartbeats never queue behind requests from nodes.
 ///
 /// # Errors
-/// It can't start, or it can't go on.
+/// Fails if the scheduler can't start, or if the Raft replica fails.
 pub async fn run(config: Config, links: &Handle) -> Result<()> {
     let credentials = Credentials::load(&config.tls)?;
     let vault = Vault::load(&config.tls.key.with_file_name(SECRETS_KEY_FILE))?;
@@ -74,8 +75,8 @@ pub async fn run(config: Config, links: &Handle) -> Result<()> {
         hand_over(&cluster).await;
     }
     stop.send_replace(true);
-    // Streams don't end by themselves; a stop doesn't wait for them. Sessions
-    // do: the leader's loop tells agents where to go before it is aborted.
+    // Streams don't end on their own, so shutdown doesn't wait for them. Agent sessions do end: the leader
+    // loop redirects the agents before it is aborted.
     let _ = timeout(GRACE, futures::future::join(tcp, unix)).await;
     [leading, following, telling, upgrading, observing, locating]
         .iter()
@@ -83,7 +84,7 @@ pub async fn run(config: Config, links: &Handle) -> Result<()> {
     ended
 }
 
-/// Makes something whose tasks run there.
+/// Calls `make` in the context of `runtime`, so that the tasks it spawns run on that runtime.
 fn on<T>(runtime: &Handle, make: impl FnOnce() -> T) -> T {
     let _entered = runtime.enter();
     make()
@@ -93,7 +94,7 @@ fn voters(config: &Config, credentials: &Credentials) -> Result<BTreeMap<u64, Vo
     let voter = |(id, address): (&u64, &std::net::SocketAddr)| {
         let whom = Whom::Exactly(Peer::Scheduler(*id));
         let others = (*id != config.id).then(|| credentials.channel_to(&address.to_string(), whom));
-        let channel = others.transpose().with_context(|| format!("set up the link to {address}"))?;
+        let channel = others.transpose().with_context(|| format!("failed to create a channel to the scheduler at {address}"))?;
         Ok((*id, Voter { address: *address, channel }))
     };
     config.peers.iter().map(voter).collect()
@@ -103,8 +104,8 @@ fn start_replica(
     config: &Config,
     voters: &BTreeMap<u64, Voter>,
 ) -> Result<(host::Handle, oneshot::Receiver<HostError>)> {
-    let (log, recovered) = Log::open(&config.data_dir).context("open the log")?;
-    let nonce = ring::rand::generate(&ring::rand::SystemRandom::new()).ok().context("get a random number")?;
+    let (log, recovered) = Log::open(&config.data_dir).context("failed to open the Raft log")?;
+    let nonce = ring::rand::generate(&ring::rand::SystemRandom::new()).ok().context("failed to generate a random nonce")?;
     let nonce = u64::from_ne_bytes(nonce.expose());
     let setup = replica::Config {
         id: config.id,
@@ -119,10 +120,10 @@ fn start_replica(
         seed: nonce,
         knows: config.level_max,
     };
-    let replica = Replica::new(setup, recovered, &raft_logger()).context("start from the log")?;
+    let replica = Replica::new(setup, recovered, &raft_logger()).context("failed to start the replica from the Raft log")?;
     let (last_term, last_index) = replica.last_entry();
     match replica.state().identity().cluster() {
-        Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the log"),
+        Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the Raft log"),
         None => tracing::warn!("{}", ReadError::Uninitialized),
     }
     let channels = voters.iter().filter_map(|(id, voter)| Some((*id, voter.channel.clone()?)));
@@ -133,24 +134,24 @@ fn start_replica(
 }
 
 async fn stopped(mut stop: watch::Receiver<bool>) {
-    // A sender that is gone means the same.
+    // A dropped sender also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
 async fn wait_for_the_end(failure: oneshot::Receiver<HostError>) -> Result<()> {
-    let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
     tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
         error = failure => match error {
             Ok(error) => Err(error.into()),
-            Err(_) => anyhow::bail!("the replica's thread is gone"),
+            Err(_) => anyhow::bail!("the Raft replica thread exited unexpectedly"),
         },
     }
 }
 
-/// Lets another scheduler lead, if this one does.
+/// Transfers leadership to another scheduler, if this scheduler is the leader.
 async fn hand_over(cluster: &Cluster) {
     let mut standing = cluster.handle().subscribe_standing();
     let others: Vec<u64> = cluster.voters().keys().copied().filter(|id| *id != cluster.id()).collect();

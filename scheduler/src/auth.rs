@@ -1,12 +1,13 @@
-//! Who may call what. A request's certificate says who sent it; the Unix
-//! socket's are the machine's root. An interceptor in front of each service refuses a caller before any of its message is read.
+//! Authentication and authorization. The client certificate identifies the caller. Callers on the Unix socket
+//! count as the machine's root user. An interceptor in front of each service rejects unauthorized callers
+//! before their message is read.
 //!
 //! | service | users, root | nodes | schedulers |
 //! | --- | --- | --- | --- |
-//! | the user's API | yes | no | no |
-//! | AgentSession | no | each for itself | no |
+//! | user API | yes | no | no |
+//! | AgentSession | no | own session only | no |
 //! | Places | no | yes | no |
-//! | NodeSecrets | no | what its tasks use | no |
+//! | NodeSecrets | no | secrets that its tasks use | no |
 //! | Raft | no | no | voters |
 
 use dray_model::NodeName;
@@ -14,11 +15,11 @@ use dray_proto::status::with_reason;
 use dray_proto::tls::Peer;
 use tonic::{Code, Request, Status};
 
-/// The name of the user who has sent a request.
+/// The name of the authenticated user who sent a request.
 #[derive(Debug, Clone)]
 pub struct User(pub String);
 
-/// Lets nodes in.
+/// An interceptor that admits only nodes.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
@@ -26,7 +27,7 @@ pub fn nodes_only(request: Request<()>) -> Result<Request<()>, Status> {
     node(&request).map(|_| request)
 }
 
-/// Lets users in, and adds the [`User`] to the request.
+/// An interceptor that admits only users, and adds the [`User`] to the request's extensions.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
@@ -37,12 +38,12 @@ pub fn users_only(mut request: Request<()>) -> Result<Request<()>, Status> {
             Ok(request)
         }
         other @ (Peer::Node(_) | Peer::Scheduler(_)) => {
-            Err(denied(format!("{other} may not use the user's API; use a dray://user certificate")))
+            Err(denied(format!("{other} is not allowed to call the user API; use a dray://user certificate")))
         }
     }
 }
 
-/// The scheduler that sent a request.
+/// Returns the ID of the scheduler that sent a request.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
@@ -53,7 +54,7 @@ pub fn scheduler<T>(request: &Request<T>) -> Result<u64, Status> {
     }
 }
 
-/// The node that sent a request.
+/// Returns the name of the node that sent a request.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` or `PERMISSION_DENIED`.
@@ -64,7 +65,7 @@ pub fn node<T>(request: &Request<T>) -> Result<NodeName, Status> {
     }
 }
 
-/// An answer to those who may not.
+/// Returns a `PERMISSION_DENIED` status with `message`.
 pub fn denied(message: impl Into<String>) -> Status {
     with_reason(Code::PermissionDenied, "Denied", message)
 }

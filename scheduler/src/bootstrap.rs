@@ -1,4 +1,4 @@
-//! Founds a new cluster, when an operator asks for it and never otherwise: an empty data directory may just as well be a
+//! Bootstraps a new cluster, only on an operator's request: an empty data directory could also mean a
 //! replaced machine or an unmounted disk.
 
 use crate::cluster::Cluster;
@@ -9,40 +9,40 @@ use futures::future::try_join_all;
 use scheduler_core::replica::Founding;
 use tonic::{Code, Status};
 
-/// What a bootstrap has to do.
+/// The action that a bootstrap request requires.
 #[derive(Debug, PartialEq, Eq)]
 enum Plan {
-    /// Tell all schedulers. An interrupted bootstrap may have told some already.
+    /// Initialize all schedulers. An interrupted bootstrap may have initialized some already.
     Found(Founding),
-    /// Nothing: all schedulers belong to the cluster with this id.
+    /// Nothing to do: all schedulers already belong to the cluster with this ID.
     Exists(String),
 }
 
-/// Why no cluster is founded.
+/// The reason why a bootstrap is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refused {
-    #[error("scheduler {id} at {address} can't be reached: start all schedulers, then repeat this")]
+    #[error("scheduler {id} at {address} is unreachable; start all schedulers and retry")]
     Unreachable { id: u64, address: String },
     #[error(
-        "schedulers {0} and {1} have different [peers] or cluster_cidr: give them the same, and restart them"
+        "schedulers {0} and {1} have different [peers] or cluster_cidr settings; make them identical and restart the schedulers"
     )]
     ConfigsDiffer(u64, u64),
     #[error(
-        "scheduler {id} belongs to cluster {cluster}, and scheduler {other} doesn't. A bootstrap can't repair that; see \
-         docs/recovery.md"
+        "scheduler {id} already belongs to cluster {cluster}, but scheduler {other} does not; bootstrap cannot repair this, see \
+        docs/recovery.md"
     )]
     HasCluster { id: u64, cluster: String, other: u64 },
     #[error(
-        "{node} calls these schedulers, but {reason}. Check that the schedulers' disks are mounted, and see \
-         docs/recovery.md; --force founds a new cluster, which that node won't join"
+        "node {node} is trying to connect to these schedulers, but {reason}. Check that the schedulers' disks are mounted and see \
+        docs/recovery.md; --force bootstraps a new cluster, which that node will not join"
     )]
     NodesOfAnother { node: String, reason: String },
 }
 
-/// Founds a cluster of all schedulers in this one's configuration. Idempotent.
+/// Bootstraps a cluster from all schedulers in this scheduler's configuration. Idempotent.
 ///
 /// # Errors
-/// A scheduler can't be reached, or there are signs of an earlier cluster.
+/// Fails if a scheduler is unreachable, or if there are signs of an earlier cluster.
 pub async fn run(cluster: &Cluster, request: &BootstrapRequest) -> Result<BootstrapResponse, Status> {
     let founding = match plan(&cluster.statuses().await, request)? {
         Plan::Found(founding) => founding,
@@ -59,20 +59,20 @@ pub async fn run(cluster: &Cluster, request: &BootstrapRequest) -> Result<Bootst
     Ok(BootstrapResponse { cluster_id: founding.cluster().to_string(), created: true })
 }
 
-/// Makes this scheduler a founding member.
+/// Initializes this scheduler as a member of the new cluster.
 ///
 /// # Errors
-/// It has another cluster, or the founding doesn't name this process.
+/// Fails if this scheduler belongs to another cluster, or if `founding` lacks this process's nonce.
 pub async fn found_here(cluster: &Cluster, founding: Founding) -> Result<(), Status> {
     let (id, cluster_id) = (cluster.id(), founding.cluster());
     let found = cluster.handle().found(founding).await;
-    let found = found.ok_or_else(|| Status::unavailable(format!("scheduler {id} is stopping")))?;
+    let found = found.ok_or_else(|| Status::unavailable(format!("scheduler {id} is shutting down")))?;
     found.map_err(|error| Status::failed_precondition(format!("scheduler {id}: {error}")))?;
     tracing::info!(cluster = %cluster_id, "bootstrapped the cluster");
     Ok(())
 }
 
-/// `schedulers` is never empty.
+/// Decides what a bootstrap request must do. `schedulers` must not be empty.
 fn plan(schedulers: &[SchedulerStatus], request: &BootstrapRequest) -> Result<Plan, Refused> {
     if let Some(away) = schedulers.iter().find(|one| !one.reachable) {
         return Err(Refused::Unreachable { id: away.id, address: away.address.clone() });

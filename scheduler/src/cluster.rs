@@ -1,9 +1,8 @@
-//! Reading and writing the replicated state from any scheduler: what only the
-//! leader can do is forwarded to it, and repeated where that is safe.
+//! Reads and writes the replicated state from any scheduler. Leader-only operations are forwarded to the
+//! leader, and retried where that is safe.
 //!
-//! A write that was refused by a scheduler that isn't the leader was never
-//! proposed and is repeated freely. One whose fate is unknown is repeated only
-//! under its request id, which makes the second do nothing if the first did.
+//! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
+//! outcome is retried only if it has a request ID, which deduplicates it.
 
 use crate::raft::host::{Applied, Handle, NotServed};
 use crate::vault::Vault;
@@ -26,117 +25,117 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// How long a request may look for a leader that serves it.
+/// How long a request is retried while no leader serves it.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// How long the leader may take for one request.
+/// Timeout for a single request to the leader.
 const ATTEMPT: Duration = Duration::from_secs(4);
-/// How long another scheduler may take to say that it is there.
+/// Timeout for fetching another scheduler's status.
 const PROBE: Duration = Duration::from_millis(1_500);
-/// Between two attempts.
+/// Delay between attempts to reach the leader.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a refused node is shown. Its agent calls again much sooner.
+/// How long a rejected node is listed in the scheduler's status. The node's agent reconnects much sooner.
 const REFUSAL_SHOWN: Duration = Duration::from_secs(20);
 
-/// Another scheduler, or this one.
+/// A scheduler in the Raft group, either this one or a peer.
 #[derive(Debug, Clone)]
 pub struct Voter {
-    /// Where it serves.
+    /// The scheduler's gRPC address.
     pub address: SocketAddr,
-    /// How to reach it; `None`: it is this one.
+    /// The channel to the scheduler, or `None` for the local scheduler.
     pub channel: Option<Channel>,
 }
 
-/// Where another scheduler stands, if it answers.
+/// Fetches another scheduler's status. Returns `None` on error or timeout.
 pub async fn ask_status(channel: &Channel) -> Option<SchedulerStatus> {
     let mut client = RaftClient::new(channel.clone());
     let answer = timeout(PROBE, client.standing(StandingRequest {})).await;
     Some(answer.ok()?.ok()?.into_inner())
 }
 
-/// The replicated state, as one scheduler sees and changes it.
+/// A scheduler's handle for reading and writing the replicated cluster state.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     handle: Handle,
     voters: Arc<BTreeMap<u64, Voter>>,
     id: u64,
-    /// The highest level that this scheduler goes along with.
+    /// The highest cluster version that this scheduler supports.
     knows: Level,
     timing: Timing,
     vault: Vault,
-    /// Makes request ids; unique with the id and the time of the start.
+    /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
     serial: Arc<AtomicU64>,
-    /// When and why this scheduler last refused each node's agent.
+    /// When and why this scheduler last rejected each node's agent.
     refused: Arc<Mutex<BTreeMap<NodeName, (Instant, String)>>>,
-    /// What the nodes use. Empty unless this scheduler leads.
+    /// Resource usage reported by the nodes. Empty unless this scheduler is the leader.
     metrics: Arc<Mutex<Metrics>>,
 }
 
-/// A write that was applied.
+/// The result of a write that was applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Accepted {
-    /// The state machine's answer.
+    /// The state machine's reply.
     pub reply: Reply,
-    /// Where in the log it is; this scheduler has applied it.
+    /// The write's index in the Raft log. This scheduler has applied the entry.
     pub index: u64,
 }
 
-/// Why a write wasn't applied, as far as we know.
+/// The reason why a write was not applied, or why its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// The state machine says no.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Refused(Box<Refusal>),
-    /// Only the leader may do this, and this isn't it.
+    /// The write requires the leader. Holds the leader's address, if known.
     #[error("this scheduler is not the leader")]
     NotLeader(Option<String>),
-    /// There is no leader, or it can't be reached.
+    /// There is no leader, or the leader is unreachable.
     #[error(
-        "no scheduler leads at the moment, so nothing was changed; repeat this when a majority of the \
-         schedulers is up"
+        "no leader is elected, so nothing was changed; retry when a quorum of the \
+        schedulers is available"
     )]
     NoLeader,
-    /// This scheduler has no cluster.
+    /// This scheduler has not been bootstrapped.
     #[error("{}", ReadError::Uninitialized)]
     Uninitialized,
-    /// It may or may not be applied.
+    /// The write may or may not have been applied.
     #[error(
-        "the leader was lost before it answered: the change may or may not have been made; repeat it with \
-         the same request_id, which does it at most once"
+        "the leader was lost before it responded, so the change may or may not have been applied; retry with \
+        the same request_id, which applies it at most once"
     )]
     Unknown,
-    /// Some schedulers or agents are older than what is asked for.
+    /// The write needs a newer cluster version than some schedulers or agents support.
     #[error(
-        "this needs level {needs} of the cluster, which is at level {level}: {}; upgrade all schedulers and agents, and \
-         repeat this (`clusterctl cluster status` shows their versions)",
-        if behind.is_empty() { "some node's agent is too old" } else { behind }
+        "this operation requires cluster version {needs}, but the cluster is at version {level}: {}; upgrade all schedulers and \
+        agents and retry (`clusterctl cluster status` shows their versions)",
+        if behind.is_empty() { "a node agent is too old" } else { behind }
     )]
     Early {
-        /// What it needs.
+        /// The cluster version that the write requires.
         needs: Level,
-        /// The cluster's.
+        /// The current cluster version.
         level: Level,
-        /// The schedulers that are behind, in words.
+        /// A description of the schedulers that block the upgrade.
         behind: String,
     },
-    /// Too much is waiting.
-    #[error("the leader has too much to do; repeat this later")]
+    /// Too many proposals are pending.
+    #[error("the leader is overloaded; retry later")]
     Overloaded,
-    /// A defect, or schedulers of different versions.
-    #[error("schedulers don't understand each other: {0}")]
+    /// A command or result failed to encode or decode, due to a bug or mismatched scheduler versions.
+    #[error("malformed message between schedulers: {0}")]
     Malformed(String),
 }
 
-/// Why the state can't be read as of now.
+/// The reason why a linearizable read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Only the leader may do this, and this isn't it.
+    /// The read requires the leader. Holds the leader's address, if known.
     #[error("this scheduler is not the leader")]
     NotLeader(Option<String>),
-    /// Nobody can say what is true now.
-    #[error("no scheduler leads at the moment; repeat this when a majority of the schedulers is up")]
+    /// No leader confirmed the read index in time.
+    #[error("no leader is elected; retry when a quorum of the schedulers is available")]
     NoLeader,
-    /// This scheduler has no cluster.
+    /// This scheduler has not been bootstrapped.
     #[error(
         "this scheduler's data directory is empty. For a new cluster, start all schedulers and run `clusterctl cluster \
          bootstrap`; if the scheduler had data before, see docs/recovery.md"
@@ -144,13 +143,13 @@ pub enum ReadError {
     Uninitialized,
 }
 
-/// What one attempt came to when it came to nothing.
+/// The failure of a single attempt to propose a command.
 enum Setback {
-    /// Never proposed.
+    /// The command was never proposed, so a retry is safe.
     NotServed,
-    /// May have been proposed.
+    /// The command may have been proposed.
     Unknown,
-    /// Trying again is no use.
+    /// The error is not retryable.
     Final(ProposeError),
 }
 
@@ -181,7 +180,7 @@ impl From<NotServed> for Setback {
 }
 
 impl Cluster {
-    /// The state as scheduler `id` of `voters` sees it.
+    /// Creates the cluster handle for scheduler `id`, one of `voters`.
     pub fn new(
         id: u64,
         handle: Handle,
@@ -203,44 +202,44 @@ impl Cluster {
         }
     }
 
-    /// Gives the scheduler the key of the secrets in the state.
+    /// Sets the vault that encrypts and decrypts secrets.
     #[must_use]
     pub fn with_vault(self, vault: Vault) -> Cluster {
         Cluster { vault, ..self }
     }
 
-    /// Encrypts and decrypts the secrets in the state.
+    /// Returns the vault that encrypts and decrypts secrets.
     pub fn vault(&self) -> &Vault {
         &self.vault
     }
 
-    /// This scheduler's replica.
+    /// Returns the handle to this scheduler's Raft replica.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Looks at the state, at the usage that this scheduler has heard of, and at the leader's time.
+    /// Calls `look` with the state, this scheduler's usage metrics, and the leader's clock in milliseconds.
     pub fn with_metrics<T>(&self, look: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
         self.handle.view(|state| look(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
     }
 
-    /// This scheduler's id.
+    /// Returns this scheduler's Raft ID.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// All schedulers.
+    /// Returns all schedulers by Raft ID, including this one.
     pub fn voters(&self) -> &BTreeMap<u64, Voter> {
         &self.voters
     }
 
-    /// Where the leader serves, as far as this scheduler knows.
+    /// Returns the address of the last known leader.
     pub fn leader_address(&self) -> Option<String> {
         let leader = self.handle.standing().leader?;
         self.voters.get(&leader).map(|voter| voter.address.to_string())
     }
 
-    /// Where this scheduler stands.
+    /// Returns this scheduler's status.
     pub fn status_here(&self) -> SchedulerStatus {
         let standing = self.handle.standing();
         let address = self.voters.get(&self.id).map(|voter| voter.address.to_string());
@@ -265,7 +264,7 @@ impl Cluster {
         }
     }
 
-    /// Notes why a node's agent was refused, for `cluster status`; or with `None`, that it wasn't.
+    /// Records why a node's agent was rejected, for `cluster status`. `None` clears the record.
     pub fn note_refusal(&self, node: &NodeName, reason: Option<String>) {
         let mut refused = self.refused.lock();
         match reason {
@@ -280,7 +279,7 @@ impl Cluster {
         refused.iter().map(|(node, (_, reason))| (node.to_string(), reason.clone())).collect()
     }
 
-    /// Where each scheduler stands; one that doesn't answer is unreachable.
+    /// Fetches the status of all schedulers. Those that don't respond are marked unreachable.
     pub async fn statuses(&self) -> Vec<SchedulerStatus> {
         join_all(self.voters.iter().map(|(id, voter)| self.status_of(*id, voter))).await
     }
@@ -292,7 +291,7 @@ impl Cluster {
         ask_status(channel).await.unwrap_or_else(unreachable)
     }
 
-    /// Refuses what the cluster's level doesn't allow yet, and names who holds the level back.
+    /// Rejects an operation that needs a newer cluster version, naming the schedulers that block the upgrade.
     async fn check_level(&self, op: &Op) -> Result<(), ProposeError> {
         let (needs, level) = (op.needs(), self.handle.view(State::level));
         if needs <= level {
@@ -303,16 +302,16 @@ impl Cluster {
         Err(ProposeError::Early { needs, level, behind })
     }
 
-    /// A request id that nobody else makes.
+    /// Generates a request ID that is unique in the cluster.
     pub fn new_request_id(&self) -> String {
         format!("scheduler-{}-{:x}", self.id, self.serial.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Writes, wherever the leader is. When this returns well, this scheduler
-    /// has applied it, too.
+    /// Proposes a write, forwarding it to the leader if necessary. On success, this scheduler has also
+    /// applied the write.
     ///
     /// # Errors
-    /// Says whether it was certainly not applied.
+    /// [`ProposeError::Unknown`] means that the write may have been applied.
     pub async fn propose(
         &self,
         op: Op,
@@ -339,10 +338,10 @@ impl Cluster {
         }
     }
 
-    /// Writes, if this scheduler is the leader.
+    /// Proposes a write on this scheduler, without forwarding or retries.
     ///
     /// # Errors
-    /// It isn't, or as for [`Cluster::propose`].
+    /// Fails if this scheduler is not the leader, and otherwise like [`Cluster::propose`].
     pub async fn propose_here(&self, command: Command) -> Result<Applied, ProposeError> {
         match self.handle.propose(command).await {
             Ok(applied) => Ok(applied),
@@ -356,11 +355,10 @@ impl Cluster {
         }
     }
 
-    /// The index up to which a reader must have applied to see everything that
-    /// was acknowledged before, if this scheduler is the leader.
+    /// Returns the Raft read index: a reader that has applied it sees all previously acknowledged writes.
     ///
     /// # Errors
-    /// It isn't.
+    /// Fails if this scheduler is not the leader.
     pub async fn read_index_here(&self) -> Result<u64, ReadError> {
         let index = timeout(ATTEMPT, self.handle.read_index()).await;
         index.ok().and_then(Result::ok).ok_or_else(|| ReadError::NotLeader(self.leader_address()))
@@ -386,18 +384,18 @@ impl Cluster {
         Ok(Applied { result: decode_result(&answer.outcome)?, index: answer.index })
     }
 
-    /// The channel to the leader; `None` while that is this scheduler, or
-    /// unknown: then this one's replica says that it doesn't lead.
+    /// Returns the channel to the leader, or `None` if the leader is this scheduler or unknown. Callers then
+    /// use the local replica, which rejects the request unless it is the leader.
     pub fn leader_channel(&self) -> Option<Channel> {
         let leader = self.handle.standing().leader?;
         self.voters.get(&leader)?.channel.clone()
     }
 
-    /// Returns once this scheduler's state holds everything that was
-    /// acknowledged before the call.
+    /// A read barrier: waits until this scheduler has applied all writes that were acknowledged before the
+    /// call.
     ///
     /// # Errors
-    /// No leader could confirm it in time.
+    /// Fails if no leader confirms the read index in time.
     pub async fn settle(&self) -> Result<u64, ReadError> {
         self.handle.cluster_id().ok_or(ReadError::Uninitialized)?;
         let deadline = Instant::now() + PATIENCE;
@@ -427,7 +425,7 @@ impl Cluster {
     }
 }
 
-/// What a leader's refusal to serve means for the one who asked.
+/// Classifies the gRPC error of a proposal that was forwarded to the leader.
 fn setback_of(status: &Status) -> Setback {
     let reason = details(status).reason;
     match reason.as_str() {
@@ -435,20 +433,20 @@ fn setback_of(status: &Status) -> Setback {
         "Overloaded" => Setback::Final(ProposeError::Overloaded),
         "Malformed" => Setback::Final(ProposeError::Malformed(status.message().into())),
         _ if leader_hint(status).is_some() => Setback::NotServed,
-        // The transport's own errors don't say whether anything was sent.
+        // After a transport error, the request may or may not have been sent.
         _ => Setback::Unknown,
     }
 }
 
-/// Says of a scheduler that it doesn't go along with a level.
+/// Returns why a scheduler blocks the upgrade to a cluster version, or `None` if it doesn't.
 pub fn holds_back(status: &SchedulerStatus, level: Level) -> Option<String> {
     let id = status.id;
     if !status.reachable {
-        return Some(format!("scheduler {id} can't be reached"));
+        return Some(format!("scheduler {id} is unreachable"));
     }
     let knows = Level::of_number(status.level);
     let version = &status.version;
-    (knows < level).then(|| format!("scheduler {id} ({version}) knows levels up to {knows}"))
+    (knows < level).then(|| format!("scheduler {id} ({version}) supports cluster versions up to {knows}"))
 }
 
 #[cfg(test)]
@@ -468,7 +466,7 @@ mod tests {
             assert_eq!(holds_back(&status, Level::TEST_NEXT).as_deref(), says);
         };
         check(status(true, "0.2.0", 2), None);
-        check(status(true, "0.2.0", 1), Some("scheduler 2 (0.2.0) knows levels up to 1"));
-        check(status(false, "", 0), Some("scheduler 2 can't be reached"));
+        check(status(true, "0.2.0", 1), Some("scheduler 2 (0.2.0) supports cluster versions up to 1"));
+        check(status(false, "", 0), Some("scheduler 2 is unreachable"));
     }
 }

@@ -1,5 +1,4 @@
-//! The configuration file: what it may say, its defaults, and what is wrong
-//! with one that can't be used. Reads one file and does nothing else.
+//! The scheduler's configuration file: schema, defaults and validation. The only I/O is reading that file.
 
 use dray_model::{ClusterCidr, NodeName};
 use dray_proto::tls;
@@ -11,43 +10,43 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What one scheduler is told.
+/// The validated configuration of one scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Its Raft id.
+    /// The scheduler's Raft ID.
     pub id: u64,
-    /// Where its log and snapshots are.
+    /// Directory for the Raft log and snapshots.
     pub data_dir: PathBuf,
-    /// Where it serves users, agents and the other schedulers.
+    /// Address on which to serve users, agents and the other schedulers.
     pub listen: SocketAddr,
-    /// Where it serves the machine's root, without TLS.
+    /// Unix socket on which to serve the machine's root user, without TLS.
     pub unix_socket: PathBuf,
-    /// The overlay addresses of tasks and nodes.
+    /// The overlay network's address range for tasks and nodes.
     pub cluster_cidr: ClusterCidr,
-    /// Every voter, itself included.
+    /// The addresses of all Raft voters by ID, including this scheduler.
     pub peers: BTreeMap<u64, SocketAddr>,
-    /// Its certificate files.
+    /// Paths of the CA certificate and of this scheduler's certificate and key.
     pub tls: tls::Files,
-    /// How fast things happen.
+    /// Raft and node liveness timing.
     pub timing: Timing,
-    /// How much is moved at a time.
+    /// Limits on concurrent migrations.
     pub migrations: Migrations,
-    /// The highest level that this scheduler goes along with. As long as one scheduler holds the level back, all can still
-    /// go back to the version before.
+    /// The highest cluster version that this scheduler supports. While one scheduler holds the cluster
+    /// version back, all can still be rolled back to the previous release.
     pub level_max: Level,
 }
 
-/// How much is moved at a time. All schedulers should be told the same.
+/// Limits on concurrent migrations. Should be the same on all schedulers.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Migrations {
-    /// Most moves that one node takes part in, in and out together; the
-    /// others wait for their turn. A group of tasks counts as one.
+    /// Maximum number of concurrent migrations per node, inbound and outbound combined. Further migrations
+    /// are queued. A migration group counts as one.
     pub per_node: u32,
-    /// Nodes for which that is another number.
+    /// Overrides of `per_node` for individual nodes.
     pub nodes: BTreeMap<NodeName, u32>,
-    /// Most moves between the same two nodes, either way; not set: as many as
-    /// these nodes take part in.
+    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If unset,
+    /// only the per-node limits apply.
     pub per_link: Option<u32>,
 }
 
@@ -60,36 +59,36 @@ impl Default for Migrations {
 impl Migrations {
     fn check(&self) -> Result<(), String> {
         if self.per_node == 0 {
-            return Err("migrations.per_node: must be 1 or more".into());
+            return Err("migrations.per_node: must be at least 1".into());
         }
         if self.per_link == Some(0) {
-            return Err("migrations.per_link: must be 1 or more".into());
+            return Err("migrations.per_link: must be at least 1".into());
         }
         match self.nodes.iter().find(|(_, most)| **most == 0) {
-            Some((node, _)) => Err(format!("migrations.nodes.{node}: must be 1 or more")),
+            Some((node, _)) => Err(format!("migrations.nodes.{node}: must be at least 1")),
             None => Ok(()),
         }
     }
 }
 
-/// How fast things happen.
+/// Raft and node liveness timing: the `[timing]` section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timing {
-    /// Raft's unit of time, in milliseconds.
+    /// Duration of a Raft tick, in milliseconds.
     pub tick_ms: u64,
-    /// Ticks without a leader before an election, at least; at most twice.
+    /// Minimum Raft election timeout, in ticks. The actual timeout is randomized up to twice this value.
     pub election_ticks: usize,
-    /// Ticks between a leader's heartbeats to its followers.
+    /// Interval between the Raft leader's heartbeats, in ticks.
     pub heartbeat_ticks: usize,
-    /// Milliseconds between an agent's heartbeats.
+    /// Interval between an agent's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// How long an agent may run tasks that restart elsewhere, counted from
-    /// the moment it sent the last heartbeat that was acknowledged.
+    /// Lease duration: how long an agent may run tasks that can restart elsewhere, counted from when it sent
+    /// its last acknowledged heartbeat.
     pub lease_ms: u64,
-    /// How long the leader waits for a heartbeat before a node is lost.
+    /// Time without a heartbeat after which the leader declares a node lost.
     pub loss_ms: u64,
-    /// Log entries between two snapshots.
+    /// Number of Raft log entries between snapshots.
     pub snapshot_entries: u64,
 }
 
@@ -108,12 +107,12 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Raft's unit of time.
+    /// Returns the duration of a Raft tick.
     pub fn tick(&self) -> Duration {
         Duration::from_millis(self.tick_ms)
     }
 
-    /// The part about agents.
+    /// Returns the settings for agent heartbeats, leases and node loss.
     pub fn liveness(&self) -> liveness::Timing {
         let Timing { heartbeat_ms, lease_ms, loss_ms, .. } = *self;
         liveness::Timing { heartbeat_ms, lease_ms, loss_ms }
@@ -121,19 +120,19 @@ impl Timing {
 
     fn check(&self) -> Result<(), String> {
         let rules = [
-            (self.tick_ms >= 5, "tick_ms: must be 5 or more"),
-            (self.heartbeat_ticks >= 1, "heartbeat_ticks: must be 1 or more"),
+            (self.tick_ms >= 5, "tick_ms: must be at least 5"),
+            (self.heartbeat_ticks >= 1, "heartbeat_ticks: must be at least 1"),
             (
                 self.election_ticks > 2 * self.heartbeat_ticks,
                 "election_ticks: must be more than twice heartbeat_ticks",
             ),
-            (self.heartbeat_ms >= 10, "heartbeat_ms: must be 10 or more"),
+            (self.heartbeat_ms >= 10, "heartbeat_ms: must be at least 10"),
             (self.lease_ms >= 2 * self.heartbeat_ms, "lease_ms: must be at least twice heartbeat_ms"),
             (
                 self.liveness().is_safe(),
-                "loss_ms: must be more than lease_ms by a quarter, or a task could run twice",
+                "loss_ms: must exceed lease_ms by a quarter, otherwise a task could run twice",
             ),
-            (self.snapshot_entries >= 100, "snapshot_entries: must be 100 or more"),
+            (self.snapshot_entries >= 100, "snapshot_entries: must be at least 100"),
         ];
         match rules.iter().find(|(fine, _)| !fine) {
             Some((_, problem)) => Err(format!("timing.{problem}")),
@@ -142,37 +141,32 @@ impl Timing {
     }
 }
 
-/// Why a configuration can't be used.
+/// An error loading the scheduler's configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file can't be read.
-    #[error("read {path}")]
+    /// The configuration file can't be read.
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why not.
         #[source]
         cause: std::io::Error,
     },
-    /// It isn't TOML, or has a key that is unknown or of the wrong type.
+    /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
     #[error("{path}: {cause}")]
     Syntax {
-        /// The file.
         path: PathBuf,
-        /// Where and what.
         cause: Box<toml::de::Error>,
     },
-    /// A value makes no sense.
+    /// A value fails validation.
     #[error("{path}: {problem}")]
     Value {
-        /// The file.
         path: PathBuf,
-        /// Which, and what to do.
+        /// The offending key and the rule that it violates.
         problem: String,
     },
 }
 
-/// The file's shape.
+/// The configuration file as parsed, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
@@ -199,10 +193,10 @@ struct TlsFiles {
 }
 
 impl Config {
-    /// Reads and checks a configuration file.
+    /// Reads and validates a configuration file.
     ///
     /// # Errors
-    /// Names the file, and the key that is wrong.
+    /// The error names the file and any invalid key.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
         let text =
             std::fs::read_to_string(path).map_err(|cause| ConfigError::Read { path: path.into(), cause })?;
@@ -232,12 +226,12 @@ impl Config {
         config.timing.check()?;
         config.migrations.check()?;
         if !config.peers.contains_key(&config.id) {
-            return Err(format!("peers: must name this scheduler, too, whose id is {}", config.id));
+            return Err(format!("peers: must include this scheduler (id {})", config.id));
         }
         Ok(config)
     }
 
-    /// How the leader plans.
+    /// Returns the configuration for the leader's planner.
     pub fn planning(&self) -> plan::Config {
         let Migrations { per_node, nodes, per_link } = self.migrations.clone();
         plan::Config {
@@ -249,7 +243,7 @@ impl Config {
     }
 }
 
-/// The highest level that this release supports, unless the operator holds the cluster at a lower one.
+/// Returns the highest cluster version that this release supports, capped by the configured limit.
 fn level_max(configured: Option<u32>) -> Result<Level, String> {
     let supported = if dray_proto::version::simulates_next() { Level::TEST_NEXT } else { Level::LATEST };
     match configured.map(Level::of_number) {
@@ -262,7 +256,7 @@ fn level_max(configured: Option<u32>) -> Result<Level, String> {
 fn voter_id(text: &str) -> Result<u64, String> {
     match text.parse() {
         Ok(id) if id > 0 => Ok(id),
-        Ok(_) | Err(_) => Err(format!("peers.{text}: an id is a whole number from 1")),
+        Ok(_) | Err(_) => Err(format!("peers.{text}: the id must be a positive integer")),
     }
 }
 

@@ -1,5 +1,4 @@
-//! Whom this scheduler hears from while it leads; shared by the sessions and
-//! the leader's loop.
+//! The leader's registry of agent sessions and heartbeats, shared by the sessions and the leader loop.
 
 use crate::cluster::Cluster;
 use dray_model::{Liveness, Node, NodeName};
@@ -13,11 +12,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Heartbeats that arrive within this time are confirmed together. To ask the other schedulers for each one would take most
-/// of the leader's time in a large cluster. Leases count from the sending of a heartbeat, so no lease gets longer by it.
+/// Heartbeats that arrive within this interval share one quorum confirmation. One confirmation per heartbeat
+/// would take most of the leader's time in a large cluster. Batching doesn't extend leases, which count from
+/// when the heartbeat was sent.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Contacts with the nodes' agents.
+/// Tracks the sessions and heartbeats of node agents while this scheduler is the leader.
 #[derive(Debug, Clone)]
 pub struct Contacts {
     timing: Timing,
@@ -30,57 +30,58 @@ pub struct Contacts {
 
 #[derive(Debug, Default)]
 struct Term {
-    /// `None` while another scheduler leads.
+    /// The node liveness tracker. `None` unless this scheduler is serving agents as the leader.
     tracker: Option<Tracker>,
-    /// The one session of each node. Dropping it ends the session.
+    /// The current session of each node. Dropping an entry ends the session.
     sessions: BTreeMap<NodeName, Open>,
-    /// What all nodes take and keep of checkpoints.
+    /// The checkpoints that each node must take and keep.
     duties: Arc<Duties>,
 }
 
-/// An open session.
+/// The registry's entry for an open agent session.
 #[derive(Debug)]
 struct Open {
-    /// Dropped with the session: its other end hears of that.
+    /// Dropping this sender tells the session to end.
     _ends: oneshot::Sender<()>,
-    /// Told when the node may have to be told something.
+    /// Notified when the node's assignment may have changed.
     news: Arc<Notify>,
-    /// What its agent knows.
+    /// The agent's protocol version.
     protocol: u32,
 }
 
-/// What follows from whom this scheduler hears from.
+/// The result of evaluating node heartbeats.
 #[derive(Debug, Default)]
 pub struct Heard {
-    /// The commands that declare nodes silent or lost, or choose who is asked without a leader.
+    /// Commands that declare nodes silent or lost, or choose the witness nodes.
     pub verdicts: Vec<Op>,
-    /// The nodes that should be heard from, and aren't.
+    /// The nodes whose heartbeats are overdue.
     pub silent: BTreeSet<NodeName>,
 }
 
-/// What a session listens to.
+/// The signals that an agent session waits on.
 #[derive(Debug)]
 pub struct Calls {
-    /// The session is over: the node has begun another one, or this scheduler no longer leads.
+    /// Fires when the node opens a newer session, or when this scheduler loses leadership.
     pub ended: oneshot::Receiver<()>,
-    /// The node may have to be told something.
+    /// Notified when the node's assignment may have changed.
     pub news: Arc<Notify>,
 }
 
 impl Contacts {
-    /// Nobody was heard from yet.
+    /// Creates an empty registry that is not serving agents yet.
     pub fn new(timing: Timing) -> Contacts {
         let admission = Arc::new(Mutex::new(Admission::new(timing.lease_ms)));
         let is_serving = watch::Sender::new(false);
         Contacts { timing, started: Instant::now(), term: Arc::default(), admission, is_serving }
     }
 
-    /// Decides when a leader may serve agents. Lock the state before this, never after.
+    /// Locks the gate that decides when a leader may serve agents. Lock order: the cluster state first, then
+    /// this lock.
     pub fn admission(&self) -> parking_lot::MutexGuard<'_, Admission> {
         self.admission.lock()
     }
 
-    /// Tells the admission whether there is a leader, for ever.
+    /// Periodically reports to the admission gate whether the cluster has a leader. Never returns.
     pub async fn observe_leaders(self, cluster: Cluster) {
         loop {
             let has_leader = cluster.handle().standing().leader.is_some();
@@ -89,43 +90,43 @@ impl Contacts {
         }
     }
 
-    /// Returns when this scheduler serves agents.
+    /// Waits until this scheduler serves agents.
     pub async fn until_serving(&self) {
-        // The sender is right here.
+        // This can't fail, because `self` owns the sender.
         let _ = self.is_serving.subscribe().wait_for(|is_serving| *is_serving).await;
     }
 
-    /// Milliseconds on a clock that is never set.
+    /// Returns milliseconds on a monotonic clock.
     fn now_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// When to ask for the confirmation of the heartbeats that have arrived by then.
+    /// Returns when the next batch of heartbeats is confirmed with a quorum.
     pub fn next_confirmation(&self) -> Instant {
         let passed = self.started.elapsed().as_millis() / CONFIRMATION_INTERVAL.as_millis();
         self.started + CONFIRMATION_INTERVAL * u32::try_from(passed + 1).unwrap_or(u32::MAX)
     }
 
-    /// The timing that all of this goes by.
+    /// Returns the heartbeat, lease and node loss timing.
     pub fn timing(&self) -> Timing {
         self.timing
     }
 
-    /// This scheduler was elected, and may serve agents.
+    /// Starts serving agents after this scheduler was elected leader.
     pub fn begin_term(&self, duties: Duties) {
         let tracker = Some(Tracker::new(self.timing, self.now_ms()));
         *self.term.lock() = Term { tracker, sessions: BTreeMap::new(), duties: Arc::new(duties) };
         self.is_serving.send_replace(true);
     }
 
-    /// It no longer leads, or the cluster is on hold. Ends all sessions.
+    /// Ends all sessions, because this scheduler lost leadership or the cluster is on hold.
     pub fn end_term(&self) {
         self.is_serving.send_replace(false);
         *self.term.lock() = Term::default();
     }
 
-    /// A node has begun a session; its agent knows so much. Ends its earlier session, if there is one. `None`: this
-    /// scheduler doesn't lead.
+    /// Registers a node's new session and ends its previous one. `protocol` is the agent's protocol version.
+    /// Returns `None` if this scheduler is not the leader.
     pub fn registered(&self, node: &NodeName, session: u64, protocol: u32) -> Option<Calls> {
         let now_ms = self.now_ms();
         let mut term = self.term.lock();
@@ -136,7 +137,8 @@ impl Contacts {
         Some(Calls { ended, news })
     }
 
-    /// Those whom changes concern, to be notified.
+    /// Returns the notifiers of the sessions that a state change affects, and stores the new checkpoint
+    /// assignments, if given.
     pub fn concerned(&self, concerned: &Concerned, duties: Option<Duties>) -> Vec<Arc<Notify>> {
         let mut term = self.term.lock();
         let mut nodes = concerned.nodes.clone();
@@ -150,26 +152,26 @@ impl Contacts {
         }
     }
 
-    /// What all nodes take and keep of checkpoints.
+    /// Returns the checkpoints that each node must take and keep.
     pub fn duties(&self) -> Arc<Duties> {
         self.term.lock().duties.clone()
     }
 
-    /// Whether the agents of all nodes that are there have attached, and know so much of their protocol.
+    /// Returns whether every ready node has an open session with at least protocol version `protocol`.
     pub fn all_know(&self, state: &State, protocol: u32) -> bool {
         let term = self.term.lock();
         let knows = |node: &Node| term.sessions.get(&node.name).is_some_and(|open| open.protocol >= protocol);
         state.nodes().values().filter(|node| node.liveness == Liveness::Ready).all(knows)
     }
 
-    /// A heartbeat has arrived in a session, from a node that goes by an assignment of this generation.
+    /// Records a heartbeat. `told` is the generation of the assignment that the node is following.
     pub fn heartbeat(&self, node: &NodeName, session: u64, told: u64) -> Beat {
         let now_ms = self.now_ms();
         let mut term = self.term.lock();
         term.tracker.as_mut().map_or(Beat::Close, |tracker| tracker.heartbeat(node, session, told, now_ms))
     }
 
-    /// What follows from what is heard, and what isn't.
+    /// Evaluates the received and missed heartbeats of all nodes.
     pub fn look(&self, state: &State) -> Heard {
         let now_ms = self.now_ms();
         let mut term = self.term.lock();

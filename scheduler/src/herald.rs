@@ -1,16 +1,16 @@
-//! Tells the sessions whom a change concerns, so that a change costs what it touches: all other agents aren't even looked
-//! at.
+//! The change notifier. Wakes only the agent sessions that a state change affects, so the cost of a change
+//! doesn't grow with the cluster.
 
 use crate::cluster::Cluster;
 use crate::contacts::Contacts;
 use scheduler_core::assignment::Duties;
 use tokio::task::yield_now;
 
-/// So many sessions are woken before others have their turn. If thousands were woken at once, the messages between the
-/// schedulers would wait behind them, and the leader would lose its office.
+/// Number of sessions woken before yielding to other tasks. Waking thousands at once would delay Raft
+/// messages and cost the leader its leadership.
 const SESSIONS_AT_ONCE: usize = 32;
 
-/// Wakes the sessions that have something to tell; ends with the replica.
+/// Wakes the affected agent sessions after each state change. Returns when the Raft replica stops.
 pub async fn run(cluster: Cluster, contacts: Contacts) {
     let mut applied = cluster.handle().subscribe_applied();
     while applied.changed().await.is_ok() {

@@ -1,6 +1,5 @@
-//! What a scheduler does while it leads: it declares silent nodes lost, plans,
-//! and proposes the plan's steps. One task runs this, so there is never more
-//! than one loop.
+//! The leader loop: declares silent nodes lost, plans, and proposes the plan's steps. Only one instance of
+//! the loop runs at a time.
 //!
 //! ```text
 //! waiting --elected, confirmed by a quorum, admission open--> leading --deposed, or on hold--> waiting
@@ -27,31 +26,32 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-/// Deadlines, and whom this scheduler hears from, are looked at this often when nothing changes.
+/// Interval between checks of deadlines and node liveness while the state doesn't change.
 const LOOK: Duration = Duration::from_millis(200);
-/// So long after an election nodes attach one after the other, and new tasks wait for the first of them: that is looked at
-/// more often.
+/// Period after an election in which liveness is checked more often, because new tasks wait for the first
+/// nodes to reconnect.
 const EARLY: Duration = Duration::from_secs(1);
 const EARLY_LOOK: Duration = Duration::from_millis(20);
 
-/// The pause between two balancing rounds. In a large cluster it is longer, so that rounds take only a small share of the time.
+/// Minimum interval between load balancing rounds. Large clusters use a longer one, so that balancing takes
+/// only a small share of the leader's time.
 const BALANCE_PAUSE: Duration = Duration::from_secs(2);
 const BALANCE_REST: u32 = 100;
 
-/// Steps of one plan: few enough to be applied within a heartbeat, many enough
-/// to be worth the look at all tasks that a plan is.
+/// Maximum number of steps per plan: few enough to apply within a heartbeat, and enough to amortize the
+/// planner's scan of all tasks.
 const STEPS_MAX: usize = 2_000;
 
-/// Steps of one entry: applying them takes about as long as making them durable.
+/// Maximum number of steps per Raft log entry. Applying that many takes about as long as persisting them.
 const STEPS_TOGETHER: usize = 250;
 
-/// How long the leader waits for the last lines of a task that has failed. Everything else waits meanwhile.
+/// Timeout for fetching the log tail of a failed task. The leader loop is blocked meanwhile.
 const LAST_WORDS_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many of these lines are kept, and how many letters of them.
+/// Maximum number of lines and characters kept from the log of a failed task.
 const LAST_LINES: u64 = 10;
 const LAST_LETTERS: usize = 2_000;
 
-/// Leads whenever this scheduler is the leader; ends with the replica.
+/// Runs the leader loop whenever this scheduler is the leader. Returns when the Raft replica stops.
 pub async fn run(
     cluster: Cluster,
     contacts: Contacts,
@@ -72,7 +72,7 @@ pub async fn run(
             sleep(Duration::from_millis(10)).await;
             continue;
         }
-        tracing::info!(term, "this scheduler leads");
+        tracing::info!(term, "acquired leadership");
         contacts.begin_term(cluster.handle().view(Duties::of));
         let leader = Leader {
             cluster: &cluster,
@@ -86,7 +86,7 @@ pub async fn run(
         contacts.end_term();
         transfers.clear();
         cluster.with_metrics(|_, metrics, _| *metrics = Metrics::default());
-        tracing::info!(term, "this scheduler no longer leads");
+        tracing::info!(term, "lost leadership");
     }
 }
 
@@ -122,7 +122,8 @@ impl Leader<'_> {
                     self.plan(state, &planning).into_iter().filter_map(|step| prepulls.admit(state, step)),
                 );
             });
-            // A round plans on the state as it is, so it has its turn when other steps are done, or overdue.
+            // Balancing needs an up-to-date state, so a round runs only when no other steps are pending, or
+            // when it is overdue.
             if next_round + BALANCE_PAUSE * u32::from(!steps.is_empty()) <= began {
                 let round_began = Instant::now();
                 steps.extend(self.balance(&mut balancer, &mut planning));
@@ -132,11 +133,11 @@ impl Leader<'_> {
             let took = began.elapsed();
             self.add_last_words(&mut steps).await;
             if self.propose(steps).await {
-                // The state was locked for `took`; leave it alone for as long.
+                // Sleep for as long as the state lock was held, so that others can take it.
                 sleep(took).await;
                 continue;
             }
-            // Nothing is lost by cancelling either: both only tell of a change.
+            // Both arms are cancel safe: they only signal a change.
             tokio::select! {
                 _ = timeout(pause, applied.changed()) => sleep(took).await,
                 _ = standing.changed() => {}
@@ -155,7 +156,7 @@ impl Leader<'_> {
         plan(state, self.cluster.handle().now_ms(state), planning).steps
     }
 
-    /// One balancing round. Placement and drains go by its loads until the next.
+    /// Runs one load balancing round. Placement and drains use the round's node loads until the next round.
     fn balance(&self, balancer: &mut Balancer, planning: &mut Config) -> Vec<Step> {
         let began = Instant::now();
         planning.loads = Arc::new(self.cluster.with_metrics(|state, metrics, now_ms| {
@@ -172,7 +173,8 @@ impl Leader<'_> {
         ops.into_iter().map(|op| Step { op, reason: "load balancing".into() }).collect()
     }
 
-    /// Adds to each failure of an update or a job what the task has printed last: the task is about to be replaced, and its log with it.
+    /// Attaches the task's last log lines to each rolling update or job failure, because the task and its log
+    /// are about to be replaced.
     async fn add_last_words(&self, steps: &mut [Step]) {
         for step in steps {
             let (Op::FailUpdate { failure, .. } | Op::EndRun { failure: Some(failure), .. }) = &mut step.op
@@ -189,17 +191,17 @@ impl Leader<'_> {
             match timeout(LAST_WORDS_TIMEOUT, reading).await {
                 Ok(Ok(said)) => failure.said = said,
                 Ok(Err(error)) => {
-                    tracing::info!(task = %failure.task, %error, "read the last lines of a failed task")
+                    tracing::info!(task = %failure.task, %error, "failed to read the last log lines of a failed task")
                 }
                 Err(_) => {
-                    tracing::info!(task = %failure.task, "a failed task's last lines take too long to read")
+                    tracing::info!(task = %failure.task, "timed out reading the last log lines of a failed task")
                 }
             }
         }
     }
 
-    /// Proposes all steps in their order and waits for them. Says whether any
-    /// did something: if all were refused, the same plan would be refused again.
+    /// Proposes all steps in order and waits for the results. Returns whether any step took effect. If none
+    /// did, the same plan would be rejected again.
     async fn propose(&self, steps: Vec<Step>) -> bool {
         steps.iter().for_each(|step| tracing::debug!(op = ?step.op, reason = step.reason, "plan"));
         let proposals = together(steps).into_iter().map(|op| async move {
@@ -208,15 +210,15 @@ impl Leader<'_> {
                 Ok(Ok(Reply::Steps { done })) => done > 0,
                 Ok(Ok(_)) => true,
                 Ok(Err(refusal)) => {
-                    tracing::debug!(%refusal, "a step was overtaken");
+                    tracing::debug!(%refusal, "plan step rejected because the state has changed");
                     false
                 }
                 Err(error @ ProposeError::Malformed(_)) => {
-                    tracing::error!(%error, "a step can't be proposed");
+                    tracing::error!(%error, "failed to propose a malformed plan step");
                     false
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "a step was not proposed");
+                    tracing::debug!(%error, "failed to propose a plan step");
                     false
                 }
             }
@@ -225,7 +227,7 @@ impl Leader<'_> {
     }
 }
 
-/// Which of several containers is to blame for a task's failure. An empty name means the main container.
+/// Returns the name of the container that caused a task's failure. An empty name means the main container.
 fn failed_container(task: &dray_model::Task) -> String {
     let all = &task.observed.containers;
     let ended = all.iter().find(|one| one.last_exit.is_some() && one.last_exit == task.observed.last_exit);
@@ -235,7 +237,8 @@ fn failed_container(task: &dray_model::Task) -> String {
         .unwrap_or_default()
 }
 
-/// The last lines of a task's log; those of its container before, if the present one has printed nothing yet.
+/// Fetches the last lines of a container's log. Falls back to the previous run's log if the current one is
+/// empty.
 async fn last_words(
     agents: &Agents,
     node: &NodeName,
@@ -265,10 +268,10 @@ async fn last_words(
 }
 
 fn of_verdict(op: Op) -> Step {
-    Step { op, reason: "what was heard from the nodes".into() }
+    Step { op, reason: "node liveness".into() }
 }
 
-/// The steps as entries of the log: many in one.
+/// Batches plan steps into Raft log entries of at most `STEPS_TOGETHER` steps each.
 fn together(steps: Vec<Step>) -> Vec<Op> {
     let mut ops = steps.into_iter().map(|step| step.op);
     let mut entries = Vec::new();

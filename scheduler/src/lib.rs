@@ -1,4 +1,4 @@
-//! The scheduler process: gives the decisions of `scheduler-core` a disk, a clock and the network.
+//! The scheduler daemon. Runs the pure logic of `scheduler-core` with a disk, a clock and the network.
 //!
 //! ```text
 //! users, agents, schedulers -> server -> api, session, places, schedulers
@@ -8,31 +8,31 @@
 //!
 //! # Modules
 //!
-//! Each file and folder in `src` is a room. A room uses only those below it in this list; `tests/rooms` checks that.
+//! Each module in `src` may depend only on the modules below it in this list. `tests/rooms` enforces this.
 //!
 //! ```text
-//! app         one scheduler from its start to its end
-//! server      the ports and the socket that everybody calls
-//! session     what agents report, and what they are told to run
-//! places      tells nodes where the addresses are that they send to
-//! api         the users' API: workloads, tasks, nodes, migrations, checkpoints, images
-//! schedulers  what schedulers ask of each other
-//! bootstrap   founds a new cluster
-//! leader      the loop that plans while this scheduler leads
-//! prepull     pulls the images of a cron job before its run
-//! herald      wakes the sessions of those nodes that a change concerns
-//! upgrade     raises the cluster's level when all schedulers and agents know the next one
-//! timing      refuses to start beside schedulers that count leases differently
-//! transfers   how moves under way go, for users to see
-//! usage       lets any scheduler read the usage that the leader has heard of
-//! contacts    which agents are connected, and when each was last heard
-//! agents      channels to the nodes' agents
-//! cluster     reads and changes the replicated state, wherever the leader is
-//! raft        one voter: its log on disk, its thread, its links to the others
-//! vault       encrypts and decrypts the values of secrets
-//! auth        who may call what
+//! app         startup, wiring and graceful shutdown
+//! server      the TCP and Unix socket listeners
+//! session     agent sessions: status reports in, assignments out
+//! places      streams endpoint locations and the catalog to nodes
+//! api         the user API: workloads, tasks, nodes, migrations, checkpoints, images
+//! schedulers  RPCs between schedulers
+//! bootstrap   initializes a new cluster
+//! leader      the leader's planning loop
+//! prepull     pulls the images of a cron job before each run
+//! herald      wakes the agent sessions that a state change affects
+//! upgrade     raises the cluster version once all schedulers and agents support it
+//! timing      refuses to start if another scheduler has different lease settings
+//! transfers   progress of running migrations, shown to users
+//! usage       gives every scheduler access to the leader's usage metrics
+//! contacts    registry of agent sessions and their last heartbeats
+//! agents      gRPC channels to node agents
+//! cluster     reads and writes the replicated state, forwarding to the leader
+//! raft        the Raft voter: on-disk log, host thread and peer transport
+//! vault       encrypts and decrypts secret values
+//! auth        authentication and authorization
 //! config      the configuration file
-//! telemetry   the scheduler's own log
+//! telemetry   logging setup
 //! ```
 
 #![forbid(unsafe_code)]

@@ -1,4 +1,4 @@
-//! `dray-scheduler --config FILE`: see `config` for what the file may say.
+//! Entry point of `dray-scheduler --config FILE`. The `config` module describes the file.
 
 use anyhow::Context as _;
 use clap::Parser;
@@ -12,26 +12,26 @@ use tokio::runtime::{Builder, Runtime};
 #[derive(Parser)]
 #[command(version)]
 struct Args {
-    /// The configuration file, TOML.
+    /// Path to the TOML configuration file.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
 
-/// Threads for the links to the other schedulers: one may be busy with a snapshot.
+/// Number of worker threads for traffic between schedulers. One of them may be busy with a snapshot.
 const LINK_THREADS: usize = 2;
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     telemetry::install();
     dray_proto::tls::install_crypto();
-    // A core dump would hold the key of all secrets.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable).context("forbid core dumps")?;
+    // A core dump would contain the key that encrypts all secrets.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable).context("failed to disable core dumps")?;
     let config = Config::load(&args.config)?;
     let links = Builder::new_multi_thread()
         .worker_threads(LINK_THREADS)
         .thread_name("links")
         .enable_all()
         .build()
-        .context("start the threads for the other schedulers")?;
-    Runtime::new().context("start the threads for everybody else")?.block_on(app::run(config, links.handle()))
+        .context("failed to start the async runtime for Raft traffic")?;
+    Runtime::new().context("failed to start the main async runtime")?.block_on(app::run(config, links.handle()))
 }

@@ -1,11 +1,12 @@
-//! Tells nodes where the addresses are that they send to, and tells them again when one moves.
+//! Streams endpoint locations (which node has which IP address) to subscribed nodes, with an update whenever
+//! an address moves.
 //!
-//! Every scheduler serves this from its own copy of the state, so that the work is shared. One task per scheduler goes through the
-//! changes of the state and wakes those who follow an address that has moved; what a change costs doesn't depend on how many nodes
-//! there are.
+//! Every scheduler serves this from its local state, to spread the load. One task per scheduler processes
+//! state changes and wakes the subscribers of each moved address, so the cost of a change doesn't depend on
+//! the number of nodes.
 //!
 //! ```text
-//! state, ring of changes --> map: which addresses have moved --> followers: who is to be told --> one stream per node
+//! state, change ring --> map: which addresses moved --> subscribers to notify --> one stream per node
 //! ```
 
 mod catalog;
@@ -31,23 +32,24 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use wire::places_server::PlacesServer;
 
-/// How long a node may take to say what it wants to know.
+/// Timeout for a node's first subscription request on a new stream.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a scheduler that knows no leader goes on answering. Longer than an election takes.
+/// How long a scheduler keeps serving endpoints without a leader. Longer than an election.
 const WITHOUT_LEADER: Duration = Duration::from_secs(3);
-/// The same for nodes that accept old answers. Then they look for a better scheduler again.
+/// How long a scheduler without a leader keeps serving nodes that accept stale data. Those nodes then try
+/// another scheduler.
 const WITHOUT_LEADER_MAX: Duration = Duration::from_secs(15);
-/// How long changes of the catalog are gathered. It is told to every node.
+/// How long catalog changes are batched, because each update goes to every node.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
-/// Messages that may wait for a slow node. What is new meanwhile goes into the next one.
+/// Maximum number of responses queued for a slow node. Further changes are coalesced into the next response.
 const QUEUE: usize = 2;
 
-/// Serves nodes. Cheap to clone.
+/// The gRPC service that streams endpoint locations and the catalog to nodes. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct PlacesService {
     cluster: Cluster,
     board: Arc<Mutex<Board>>,
-    /// Told when there is something new in the catalog.
+    /// Signaled when the catalog changes.
     printed: Arc<watch::Sender<()>>,
 }
 
@@ -59,17 +61,17 @@ struct Board {
 }
 
 impl PlacesService {
-    /// Nobody follows anything yet.
+    /// Creates the service with no subscribers.
     pub fn new(cluster: Cluster) -> PlacesService {
         PlacesService { cluster, board: Arc::default(), printed: Arc::new(watch::Sender::new(())) }
     }
 
-    /// The gRPC service.
+    /// Returns the tonic server for this service.
     pub fn server(&self) -> PlacesServer<PlacesService> {
         PlacesServer::new(self.clone())
     }
 
-    /// Tells followers what changes, for ever.
+    /// Propagates state changes to the subscribed nodes until the Raft replica stops.
     pub async fn keep(self) {
         let mut applied = self.cluster.handle().subscribe_applied();
         let mut due = None;
@@ -90,7 +92,8 @@ impl PlacesService {
         }
     }
 
-    /// Takes in what the state has changed. Always locks the state first, then the board. Returns whether the catalog is another one.
+    /// Applies new state changes, and returns whether the catalog changed. Lock order: the cluster state
+    /// first, then [`Board`].
     fn catch_up(&self) -> bool {
         self.cluster.handle().view_with_ring(|state, ring| {
             let mut board = self.board.lock();
@@ -100,7 +103,8 @@ impl PlacesService {
         })
     }
 
-    /// Waits until this scheduler knows all that any other one has told before. One without a leader can't say that.
+    /// Catches up with everything that any scheduler has sent to nodes so far. Without a leader this fails,
+    /// unless `accept_old` allows stale data.
     async fn become_current(&self, accept_old: bool) -> Result<(), Status> {
         match (self.cluster.handle().standing().leader, accept_old) {
             (Some(_), _) => drop(self.cluster.settle().await?),
@@ -125,11 +129,11 @@ impl wire::places_server::Places for PlacesService {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
         let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("the node asked for nothing"))??;
-        let first = Wish::try_from(first.ok_or_else(|| Invalid::field("follow", "is missing"))?)?;
+        let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the node's first request"))??;
+        let first = Wish::try_from(first.ok_or_else(|| Invalid::field("follow", "is required"))?)?;
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.become_current(first.accept_old).await?;
-        // An older catalog would take names, service IPs and firewall rules away from running tasks.
+        // A stale catalog would remove DNS names, service IPs and firewall rules from running tasks.
         let contains =
             self.cluster.handle().view(|state| state.identity().check_contains(first.seen.as_ref()));
         contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
@@ -145,9 +149,9 @@ impl wire::places_server::Places for PlacesService {
     }
 }
 
-/// Returns when this scheduler has known no leader for so long.
+/// Returns once this scheduler has had no leader for `limit`.
 async fn without_leader(mut standing: watch::Receiver<Standing>, patience: Duration) {
-    // A host that has ended knows no leader either.
+    // A stopped Raft host counts as having no leader.
     while standing.wait_for(|now| now.leader.is_none()).await.is_ok() {
         let found = timeout(patience, standing.wait_for(|now| now.leader.is_some())).await;
         if !matches!(found, Ok(Ok(_))) {
@@ -156,29 +160,29 @@ async fn without_leader(mut standing: watch::Receiver<Standing>, patience: Durat
     }
 }
 
-/// One node's stream, until either side ends it.
+/// The endpoint stream to one node, which lasts until either side closes it.
 struct Stream {
     id: StreamId,
-    /// Told when there is something to tell.
+    /// Notified when there are endpoint updates to send.
     wake: Arc<Notify>,
     board: Arc<Mutex<Board>>,
     queue: mpsc::Sender<Result<wire::FollowResponse, Status>>,
-    /// If the node wants to know the catalog.
+    /// Set if the node subscribed to the catalog.
     catalog: Option<Reader>,
 }
 
-/// Up to where a node knows the catalog.
+/// Tracks the catalog version that a node has received.
 struct Reader {
     printed: watch::Receiver<()>,
     read: Option<catalog::Edition>,
 }
 
 impl Reader {
-    /// Returns when there is something new. Cancelling loses nothing.
+    /// Waits until there is a catalog update to send. Cancel safe.
     async fn news(reader: &mut Option<Reader>) {
         match reader {
             Some(reader) if reader.read.is_none() => {}
-            // The other end is held by the service.
+            // The service holds the sender, so this can't fail.
             Some(reader) => drop(reader.printed.changed().await),
             None => std::future::pending().await,
         }
@@ -194,7 +198,7 @@ impl Drop for Stream {
 impl Stream {
     async fn run(mut self, requests: Streaming<wire::FollowRequest>, too_old: impl Future<Output = ()>) {
         if let Err(status) = self.serve(requests, too_old).await {
-            // A node that is gone needn't hear of it.
+            // Sending fails only if the node has disconnected.
             let _ = self.queue.send(Err(status)).await;
         }
     }
@@ -207,7 +211,7 @@ impl Stream {
         tokio::pin!(too_old);
         let (mut owes, queue) = (false, self.queue.clone());
         loop {
-            // Cancelling loses nothing: tonic keeps a message that is half read, and `owes` remembers being woken.
+            // Cancel safe: tonic buffers a partially read message, and `owes` records the wakeup.
             tokio::select! {
                 request = requests.message() => match request? {
                     Some(request) => self.take_in(request.try_into()?)?,
@@ -236,7 +240,7 @@ impl Stream {
     fn news(&mut self) -> Result<wire::FollowResponse, Status> {
         let mut board = self.board.lock();
         let owed = board.followers.take_owed(self.id);
-        let owed = owed.ok_or_else(|| Status::aborted("this node has begun another stream"))?;
+        let owed = owed.ok_or_else(|| Status::aborted("superseded by a newer stream from the same node"))?;
         let catalog = self.catalog.as_mut().and_then(|reader| board.catalog.since(&mut reader.read));
         Ok(Places { catalog, ..board.map.look_up(owed) }.into())
     }

@@ -1,7 +1,6 @@
-//! Holds back a run of a cron job with `imagePullPolicy: always` until its images have been pulled again.
+//! Delays each run of a cron job with `imagePullPolicy: always` until its images have been pulled again.
 //!
-//! The planner proposes a run that is due again and again, so nothing has to be remembered beyond the pull itself. The next
-//! leader simply pulls again.
+//! The planner keeps proposing a due run, so the running pull is the only state. A new leader pulls again.
 
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
@@ -15,18 +14,18 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long the pulls for one run may take.
+/// Timeout for pulling all images of one cron job run.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// An older result was for a run that was left out meanwhile.
+/// Maximum age of a pull result. An older result belongs to a run that has since been skipped.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Pulls an image into the cluster, or says why that failed.
+/// A callback that pulls an image into the cluster. The error is a message for the user.
 pub type Pull = Arc<dyn Fn(String) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// When the pulls for a run have ended, and how.
+/// The completion time and result of the pulls for one run.
 type Pulled = (Instant, Result<(), String>);
 
-/// The pulls under way in one term of a leader.
+/// The image pulls for cron job runs that are in progress during one leadership term.
 pub(crate) struct Prepulls {
     pull: Pull,
     under_way: BTreeMap<WorkloadName, AbortOnDropHandle<Pulled>>,
@@ -37,7 +36,8 @@ impl Prepulls {
         Prepulls { pull, under_way: BTreeMap::new() }
     }
 
-    /// Passes a step on, unless it begins a run whose images are still being pulled. If a pull has failed, the run is left out.
+    /// Filters a plan step: holds back the start of a run while its images are being pulled, and skips the
+    /// run if a pull failed.
     pub(crate) fn admit(&mut self, state: &State, step: Step) -> Option<Step> {
         let Op::BeginRun { workload, due_ms } = &step.op else { return Some(step) };
         let containers = state.workload(workload)?.spec.template.containers.iter();
@@ -53,7 +53,7 @@ impl Prepulls {
         })
     }
 
-    /// The result of pulling a workload's images; `None` while that goes on.
+    /// Starts or polls the pull of a workload's images. Returns `None` while the pull is in progress.
     fn poll(&mut self, workload: &WorkloadName, images: Vec<String>) -> Option<Result<(), String>> {
         let start = || AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images)));
         let joined = self.under_way.entry(workload.clone()).or_insert_with(start).now_or_never()?;
@@ -73,5 +73,5 @@ async fn pull_all(pull: Pull, images: Vec<String>) -> Pulled {
         Ok(())
     };
     let result = timeout(PULL_TIMEOUT, pulling).await;
-    (Instant::now(), result.unwrap_or_else(|_| Err("pulling its images has timed out".into())))
+    (Instant::now(), result.unwrap_or_else(|_| Err("timed out pulling the job's images".into())))
 }

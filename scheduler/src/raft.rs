@@ -1,5 +1,4 @@
-//! One voter: its durable log, the thread that runs it, and its links to the
-//! others.
+//! The I/O side of a Raft voter: its durable log, its host thread, and the transport to its peers.
 
 pub mod host;
 pub mod log;

@@ -1,4 +1,4 @@
-//! What schedulers ask of each other over the network.
+//! The `Raft` gRPC service, which schedulers call on each other.
 
 use crate::auth;
 use crate::bootstrap::found_here;
@@ -21,7 +21,7 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Serves the other schedulers.
+/// Serves Raft messages, forwarded proposals and status requests from the other schedulers.
 #[derive(Debug, Clone)]
 pub struct RaftService {
     cluster: Cluster,
@@ -29,7 +29,7 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    /// The gRPC service. Nothing is read of a request that isn't a voter's.
+    /// Returns the tonic server, which rejects requests from non-voters before reading their messages.
     pub fn server(
         cluster: Cluster,
         transfers: Transfers,
@@ -52,7 +52,7 @@ impl Interceptor for RaftService {
         if self.cluster.voters().contains_key(&id) {
             Ok(request)
         } else {
-            Err(auth::denied(format!("scheduler {id} is not one of this cluster's")))
+            Err(auth::denied(format!("scheduler {id} is not a member of this cluster")))
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The listeners: TCP with mutual TLS for everybody, a Unix socket for the
-//! machine's root.
+//! The listeners: TCP with mutual TLS for all clients, and a Unix socket for the machine's root user.
 
 use crate::api::{Api, SHORT_REQUEST_MAX};
 use crate::auth::nodes_only;
@@ -28,33 +27,34 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic::transport::Server;
 
-/// Calls under way on one connection, streams included.
+/// Maximum number of concurrent RPCs per connection, including streaming RPCs.
 const STREAMS_MAX: u32 = 1024;
-/// A peer that says nothing for this long, twice, is gone.
+/// HTTP/2 keepalive interval and timeout. An unresponsive peer is disconnected after twice this time.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// Callers that may wait for the process to look at them.
+/// Size of the TCP listen backlog.
 const CALLERS_MAX: u32 = 4096;
 
-/// What is served, and with what.
+/// The dependencies of the scheduler's gRPC services.
 pub struct Services {
-    /// The replicated state.
+    /// The replicated cluster state.
     pub cluster: Cluster,
-    /// The agents.
+    /// The registry of agent sessions.
     pub contacts: Contacts,
-    /// How their transfers go.
+    /// Progress of running migrations.
     pub transfers: Transfers,
-    /// Where addresses are.
+    /// The service that streams endpoint locations to nodes.
     pub places: PlacesService,
-    /// For the server, and for calls to agents.
+    /// TLS credentials for serving and for calls to agents.
     pub credentials: Credentials,
 }
 
 impl Services {
-    /// Serves on TCP until `stop`; the other schedulers with `links`, so that they don't wait for thousands of nodes.
+    /// Serves on TCP until `stop` completes. Other schedulers are served on the `links` runtime, so they
+    /// don't queue behind thousands of nodes.
     ///
     /// # Errors
-    /// The address can't be bound.
+    /// Fails if the address can't be bound.
     pub fn on_tcp(
         &self,
         listen: SocketAddr,
@@ -64,8 +64,8 @@ impl Services {
         let (schedulers, from_schedulers) = mpsc::channel(1);
         let (others, from_others) = mpsc::channel(1);
         let doors = Doors { schedulers, others };
-        let listener = listen_on(listen).with_context(|| format!("listen on {listen}"))?;
-        let accepting = self.credentials.accept(listener, doors).context("set up TLS")?;
+        let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
+        let accepting = self.credentials.accept(listener, doors).context("failed to set up TLS")?;
         let mut builder = self.user_routes()?;
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
         let sessions = Sessions::server(cluster(), self.contacts.clone(), transfers());
@@ -81,17 +81,17 @@ impl Services {
         let (to_schedulers, to_others) = (links.spawn(serve(from_schedulers)), serve(from_others));
         Ok(async move {
             tokio::select! {
-                served = to_others => served.context("serve TCP")?,
+                served = to_others => served.context("failed to serve TCP connections")?,
                 () = accepting => {}
             }
-            to_schedulers.await?.context("serve the other schedulers")
+            to_schedulers.await?.context("failed to serve connections from other schedulers")
         })
     }
 
-    /// Serves users on a Unix socket until `stop`.
+    /// Serves the user API on a Unix socket until `stop` completes.
     ///
     /// # Errors
-    /// The socket can't be made, or another process serves on it.
+    /// Fails if the socket can't be created or is in use by another process.
     pub fn on_unix(
         &self,
         path: &Path,
@@ -101,19 +101,19 @@ impl Services {
         let routes = self.user_routes()?.routes();
         Ok(async move {
             let served = server().add_routes(routes).serve_with_incoming_shutdown(incoming, stop).await;
-            served.context("serve the Unix socket")
+            served.context("failed to serve the Unix socket")
         })
     }
 
-    /// The user's API, health and reflection.
+    /// Returns the routes for the user API, gRPC health checks and reflection.
     fn user_routes(&self) -> Result<RoutesBuilder> {
         let mut builder = Routes::builder();
-        // The reporter is only for changing what is reported, and that never changes.
+        // The health status never changes, so the reporter isn't needed.
         let (_, health) = tonic_health::server::health_reporter();
         let reflection = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .build_v1()
-            .context("set up reflection")?;
+            .context("failed to set up gRPC reflection")?;
         builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_MAX));
         builder.add_service(reflection.max_decoding_message_size(SHORT_REQUEST_MAX));
         let (cluster, transfers) = (self.cluster.clone(), self.transfers.clone());
@@ -131,7 +131,7 @@ fn server() -> Server {
         .initial_connection_window_size(16 << 20)
 }
 
-/// Room for thousands of nodes that call at the same time.
+/// Binds a TCP listener with a backlog for thousands of nodes connecting at once.
 fn listen_on(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -139,22 +139,22 @@ fn listen_on(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(CALLERS_MAX)
 }
 
-/// Makes the socket, in place of one that nobody serves on. It appears with
-/// its permissions: made under another name first.
+/// Binds the Unix socket, replacing a stale one. The socket is created under a temporary name, so it never
+/// appears with the wrong permissions.
 fn bind(path: &Path) -> Result<UnixListener> {
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
-        bail!("{} is served by another process", path.display());
+        bail!("socket {} is in use by another process", path.display());
     }
     let new = PathBuf::from(format!("{}.new", path.display()));
     match std::fs::remove_file(&new) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(error).with_context(|| format!("remove {}", new.display()));
+            return Err(error).with_context(|| format!("failed to remove {}", new.display()));
         }
         Ok(()) | Err(_) => {}
     }
-    let listener = UnixListener::bind(&new).with_context(|| format!("listen on {}", new.display()))?;
+    let listener = UnixListener::bind(&new).with_context(|| format!("failed to listen on {}", new.display()))?;
     std::fs::set_permissions(&new, Permissions::from_mode(0o600))
         .and_then(|()| std::fs::rename(&new, path))
-        .with_context(|| format!("make {}", path.display()))?;
+        .with_context(|| format!("failed to create socket {}", path.display()))?;
     Ok(listener)
 }

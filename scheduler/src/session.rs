@@ -1,10 +1,9 @@
-//! Sessions with the nodes' agents, served by the leader.
+//! Sessions with node agents, served by the leader.
 //!
-//! An agent says hello, is registered in the log, and gets a welcome and its
-//! full assignment; then a diff whenever that changes. Its heartbeats are
-//! acknowledged only after a majority confirmed, later than the heartbeat's
-//! arrival, that this scheduler leads: see [`scheduler_core::liveness`] for
-//! why that makes leases safe. Its reports become commands.
+//! An agent sends `Hello`, is registered in the Raft log, and receives `Welcome` and its full assignment,
+//! then a diff for each change. A heartbeat is acknowledged only after a quorum has confirmed this
+//! scheduler's leadership, later than the heartbeat's arrival. [`scheduler_core::liveness`] explains why this
+//! makes leases safe. The agent's reports are proposed as commands.
 
 mod admit;
 mod attached;
@@ -37,18 +36,18 @@ use wire::agent_message::Message::Hello;
 use wire::agent_session_server::{AgentSession, AgentSessionServer};
 use wire::scheduler_message::Message;
 
-/// How long an agent may take to say hello.
+/// Timeout for an agent's initial `Hello` message.
 const HELLO: Duration = Duration::from_secs(5);
-/// How long an agent waits for a leader that isn't elected yet. Shorter than agents have patience.
+/// How long an attaching agent is kept waiting for a leader election. Shorter than the agent's own timeout.
 const ELECTION: Duration = Duration::from_secs(2);
-/// Messages that may wait for a slow agent.
+/// Maximum number of messages queued for a slow agent.
 const QUEUE: usize = 64;
-/// Largest message from an agent.
+/// Maximum size of a session message from an agent.
 const MESSAGE_MAX: usize = 8 << 20;
-/// How much an agent may say of its node. All of it goes into the replicated state.
+/// Maximum size of an agent's `Hello`, whose node description is stored in the replicated state.
 const HELLO_BYTES_MAX: usize = 256 << 10;
 
-/// Serves the nodes' agents.
+/// The `AgentSession` gRPC service, to which node agents attach.
 #[derive(Debug, Clone)]
 pub struct Sessions {
     cluster: Cluster,
@@ -57,7 +56,7 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// The gRPC service.
+    /// Returns the tonic server for this service.
     pub fn server(
         cluster: Cluster,
         contacts: Contacts,
@@ -67,12 +66,13 @@ impl Sessions {
             .max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// While there is no leader it waits for one, so that thousands of agents needn't ask again and again.
+    /// Fails unless this scheduler is the leader. Waits briefly for an ongoing election, so that thousands of
+    /// agents don't have to poll.
     async fn check_leads(&self) -> Result<(), Status> {
         let is_decided =
             |now: &Standing| now.leads || now.leader.is_some_and(|leader| leader != self.cluster.id());
         let mut standing = self.cluster.handle().subscribe_standing();
-        // If nobody is elected, it says so below.
+        // On timeout, the check below returns the error.
         let _ = timeout(ELECTION, standing.wait_for(is_decided)).await;
         if self.cluster.handle().standing().leads {
             Ok(())
@@ -81,7 +81,7 @@ impl Sessions {
         }
     }
 
-    /// Registers a node, in the log and among those that are heard from.
+    /// Registers a node in the Raft log and in the session registry.
     async fn register(
         &self,
         name: &NodeName,
@@ -93,7 +93,7 @@ impl Sessions {
         let op = Op::RegisterNode { name: name.clone(), about: Box::new(about) };
         let applied = self.cluster.propose_here(Command::new(0, op)).await?;
         let Reply::Session { session } = applied.result.map_err(of_refusal)? else {
-            return Err(Status::internal("a registration began no session"));
+            return Err(Status::internal("node registration did not return a session"));
         };
         self.cluster.handle().wait_applied(applied.index).await;
         let leader = || not_leader(self.cluster.leader_address().as_deref());
@@ -102,7 +102,8 @@ impl Sessions {
         Ok(Attachment { session, level, welcome, calls })
     }
 
-    /// This must be over before the agent can report that it has removed one of these volumes.
+    /// Records volumes on the node's disk that the state doesn't know. Must complete before the agent can
+    /// report removing one of them.
     async fn record_unknown_volumes(
         &self,
         name: &NodeName,
@@ -132,10 +133,10 @@ impl Sessions {
     }
 }
 
-/// What a registration gives.
+/// The result of registering a node.
 struct Attachment {
     session: u64,
-    /// The cluster's at that time, or an earlier one.
+    /// The cluster version, read just before the registration.
     level: Level,
     welcome: wire::Welcome,
     calls: Calls,
@@ -156,7 +157,7 @@ impl AgentSession for Sessions {
         let (protocol, seen) = (hello.oldest_protocol..=hello.protocol, hello.seen.map(Into::into));
         let (name, about) = hello.try_into()?;
         if name != holder {
-            return Err(auth::denied(format!("{holder}'s certificate can't speak for {name}")));
+            return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));
         }
         self.admit(&name, seen).await?;
         let Attachment { session, level, welcome, calls } = self.register(&name, about, protocol).await?;
@@ -164,7 +165,7 @@ impl AgentSession for Sessions {
         tracing::info!(node = %name, "agent attached");
         let (queue, answers) = mpsc::channel(QUEUE);
         let welcome = wire::SchedulerMessage { message: Some(Message::Welcome(welcome)) };
-        // The queue is empty, and its other end is right here.
+        // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(welcome));
         let attached = Attached::new((name, session, level), self.clone(), queue);
         tokio::spawn(attached.run(messages, calls));
@@ -174,12 +175,12 @@ impl AgentSession for Sessions {
 
 async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
     let first = timeout(HELLO, messages.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("the agent said nothing"))??;
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the agent's hello"))??;
     match first.and_then(|first| first.message) {
         Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX => {
-            Err(Invalid::field("hello", format!("is longer than {HELLO_BYTES_MAX} bytes")).into())
+            Err(Invalid::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())
         }
         Some(Hello(hello)) => Ok(hello),
-        Some(_) | None => Err(Invalid::field("hello", "must come first").into()),
+        Some(_) | None => Err(Invalid::field("hello", "must be the first message").into()),
     }
 }

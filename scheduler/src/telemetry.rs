@@ -1,12 +1,11 @@
-//! Log lines on standard error: `RUST_LOG` chooses which. By default our own
-//! from `info` on, and Raft's, whose target is `raft`, from `warn` on.
+//! Logging to stderr, filtered by `RUST_LOG`. The default level is `info`, and `warn` for the `raft` target.
 
 use slog::{Drain, Filter, Logger, Record};
 use std::io::IsTerminal;
 use tracing_slog::TracingSlogDrain;
 use tracing_subscriber::EnvFilter;
 
-/// Installs the process' subscriber; call once, first thing.
+/// Installs the global tracing subscriber. Call once, at startup.
 pub fn install() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,raft=warn"));
     let ansi = std::io::stderr().is_terminal();
@@ -14,13 +13,12 @@ pub fn install() {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(ansi)
-        // What can't be written, because the disk is full, would be said to the same place, with a panic.
+        // Write errors, such as a full disk, would be reported to stderr too, which would panic.
         .log_internal_errors(false)
         .init();
 }
 
-/// The logger for Raft's library. Its bridge to `tracing` doesn't ask whether
-/// a line is wanted, so that is asked here.
+/// Returns the slog logger for the `raft` crate. Filters by level, because the bridge to `tracing` doesn't.
 pub fn raft_logger() -> Logger {
     Logger::root(Filter::new(TracingSlogDrain, is_wanted).fuse(), slog::o!())
 }

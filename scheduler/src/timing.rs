@@ -1,7 +1,7 @@
-//! All schedulers must count alike how long a node may run its tasks.
+//! A startup check that all schedulers use the same lease settings.
 //!
-//! A leader has a lost node's tasks started elsewhere after its own `loss_ms`. If the leader before it has granted longer leases, the
-//! node still runs them, and there are two of each.
+//! A leader reschedules a lost node's tasks after its own `loss_ms`. If the previous leader granted longer
+//! leases, the node would still be running them, and each task would run twice.
 
 use crate::cluster::{Voter, ask_status};
 use anyhow::{Result, bail};
@@ -10,10 +10,10 @@ use futures::future::join_all;
 use scheduler_core::liveness::Timing;
 use std::collections::BTreeMap;
 
-/// Asks the other schedulers that run.
+/// Compares this scheduler's lease settings with those of all reachable schedulers.
 ///
 /// # Errors
-/// One of them counts differently. It is named, and what to do.
+/// Fails if `lease_ms` or `loss_ms` differs on another scheduler.
 pub async fn check(voters: &BTreeMap<u64, Voter>, own: Timing) -> Result<()> {
     let asked = voters.values().filter_map(|voter| voter.channel.as_ref()).map(ask_status);
     match join_all(asked).await.iter().flatten().find_map(|other| difference(own, other)) {
@@ -26,9 +26,9 @@ fn difference(own: Timing, other: &SchedulerStatus) -> Option<String> {
     let SchedulerStatus { id, lease_ms, loss_ms, .. } = *other;
     ((lease_ms, loss_ms) != (own.lease_ms, own.loss_ms)).then(|| {
         format!(
-            "scheduler {id} runs with lease_ms = {lease_ms} and loss_ms = {loss_ms}, and this one would with {} and {}: tasks of a \
-             lost node could run twice; give all schedulers the same [timing]. To change it, stop all of them, wait for the \
-             longer lease_ms, and start them",
+            "scheduler {id} runs with lease_ms = {lease_ms} and loss_ms = {loss_ms}, but this scheduler has {} and {}, so tasks of a \
+            lost node could run twice; use the same [timing] on all schedulers. To change it, stop all schedulers, wait for the \
+            longer lease_ms, and start them again",
             own.lease_ms, own.loss_ms
         )
     })

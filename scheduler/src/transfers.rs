@@ -1,6 +1,6 @@
-//! How transfers go, now. The sources' agents tell the leader, the leader
-//! tells the other schedulers, and all show it to users. It is in memory only:
-//! nothing is decided by it, and a new leader hears of it within a second.
+//! Live progress of migrations. Agents report it to the leader, the leader streams it to the followers, and
+//! every scheduler shows it to users. It is kept only in memory: no decision depends on it, and a new leader
+//! receives it within a second.
 
 use crate::cluster::Cluster;
 use dray_model::Migration;
@@ -15,19 +15,20 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
-/// Between two attempts to follow the leader, and between two messages.
+/// Delay between progress messages to a follower, and between a follower's attempts to subscribe to the
+/// leader.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// The last that was heard of each transfer under way.
+/// The latest reported progress of each running migration.
 #[derive(Debug, Clone)]
 pub struct Transfers {
     board: Arc<watch::Sender<Board>>,
 }
 
-/// By migration.
+/// Transfer progress by migration ID.
 pub type Board = BTreeMap<MigrationId, Progress>;
 
-/// Where a follower is told how transfers go.
+/// The sending half of a follower's progress stream.
 pub type Told = mpsc::Sender<Result<wire::TransferProgress, Status>>;
 
 impl Default for Transfers {
@@ -37,12 +38,12 @@ impl Default for Transfers {
 }
 
 impl Transfers {
-    /// A source says how it goes.
+    /// Records the progress that an agent reported for a migration.
     pub fn note(&self, id: MigrationId, progress: Progress) {
         self.board.send_if_modified(|board| board.insert(id, progress) != Some(progress));
     }
 
-    /// Forgets transfers that are over.
+    /// Drops the progress of migrations for which `is_open` returns false.
     pub fn keep(&self, is_open: impl Fn(MigrationId) -> bool) {
         self.board.send_if_modified(|board| {
             let before = board.len();
@@ -51,17 +52,17 @@ impl Transfers {
         });
     }
 
-    /// Forgets all.
+    /// Drops all recorded progress.
     pub fn clear(&self) {
         self.keep(|_| false);
     }
 
-    /// Hears of every change.
+    /// Subscribes to progress changes.
     pub fn subscribe(&self) -> watch::Receiver<Board> {
         self.board.subscribe()
     }
 
-    /// A migration as users see it, with how it goes.
+    /// Renders a migration for the API, including its transfer progress.
     pub fn render(&self, migration: &Migration) -> wire::Migration {
         let progress = self.board.borrow().get(&migration.id).copied();
         wire::Migration {
@@ -70,7 +71,7 @@ impl Transfers {
         }
     }
 
-    /// The transfers that were heard of.
+    /// Returns the IDs of the migrations that have recorded progress.
     pub fn open(&self) -> Vec<MigrationId> {
         self.board.borrow().keys().copied().collect()
     }
@@ -84,7 +85,7 @@ impl Transfers {
     }
 }
 
-/// A board as a message.
+/// Converts the progress of all migrations to its protobuf message.
 pub fn to_wire(board: &Board) -> wire::TransferProgress {
     let migrations = board.iter().map(|(id, progress)| (*id, *progress).into());
     wire::TransferProgress { migrations: migrations.collect() }
@@ -94,7 +95,7 @@ fn from_wire(message: wire::TransferProgress) -> Result<Board, Invalid> {
     message.migrations.into_iter().map(TryInto::try_into).collect()
 }
 
-/// The leader's side: every change, not too often, until it leads no more.
+/// Streams rate-limited progress updates to one follower, until this scheduler loses leadership.
 pub async fn tell(cluster: Cluster, transfers: Transfers, to: Told) {
     let (mut board, mut standing) = (transfers.subscribe(), cluster.handle().subscribe_standing());
     loop {
@@ -103,7 +104,7 @@ pub async fn tell(cluster: Cluster, transfers: Transfers, to: Told) {
             return;
         }
         tokio::time::sleep(PAUSE).await;
-        // Nothing is lost by cancelling: all three only tell of a change.
+        // Cancel safe: all three arms only signal a change.
         tokio::select! {
             changed = board.changed() => if changed.is_err() { return },
             _ = standing.wait_for(|standing| !standing.leads) => return,
@@ -112,7 +113,7 @@ pub async fn tell(cluster: Cluster, transfers: Transfers, to: Told) {
     }
 }
 
-/// A follower's side: has what the leader has, for as long as there is one.
+/// Mirrors the leader's migration progress while this scheduler is a follower. Never returns.
 pub async fn follow(cluster: Cluster, transfers: Transfers) {
     loop {
         if let Some(leader) = cluster.leader_channel() {
@@ -130,7 +131,7 @@ async fn copy(mut stream: Streaming<wire::TransferProgress>, transfers: &Transfe
     while let Ok(Some(message)) = stream.message().await {
         match from_wire(message).map_err(Status::from) {
             Ok(board) => transfers.replace(board),
-            Err(status) => return tracing::warn!("the leader's transfers: {}", status.message()),
+            Err(status) => return tracing::warn!("received invalid migration progress from the leader: {}", status.message()),
         }
     }
 }

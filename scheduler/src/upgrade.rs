@@ -1,7 +1,7 @@
-//! Raises the cluster's level once everybody knows the next one.
+//! Raises the cluster version once all schedulers and agents support the next one.
 //!
-//! Only the leader does that. It asks all schedulers what they know, and knows from their sessions what the agents do. A
-//! scheduler that doesn't answer, or a node that is there and hasn't attached again, holds the level back.
+//! The leader queries the schedulers for their versions, and learns the agents' versions from their sessions.
+//! An unreachable scheduler, or a ready node that hasn't reattached, blocks the upgrade.
 
 use crate::cluster::{Cluster, holds_back};
 use crate::contacts::Contacts;
@@ -13,21 +13,21 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-/// The pause between two looks at who knows what.
+/// Interval between checks whether the cluster version can be raised.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The versions of the agent protocol that an agent speaks.
+/// The range of agent protocol versions that an agent supports.
 pub type Protocols = RangeInclusive<u32>;
 
-/// The version of the agent protocol that a cluster speaks at a level. The two numbers rise together.
+/// Returns the agent protocol version for a cluster version. The two numbers increase together.
 fn agent_protocol(level: Level) -> u32 {
     level.number()
 }
 
-/// Checks that an agent speaks the cluster's version of the agent protocol.
+/// Checks that an agent supports the cluster's agent protocol version.
 ///
 /// # Errors
-/// The agent is too old or too new. The message names both versions.
+/// Fails if the agent is too old or too new. The message names both versions.
 pub fn check_agent(node: &NodeName, speaks: &Protocols, level: Level) -> Result<(), Status> {
     let needed = agent_protocol(level);
     let (reason, age, nearest) = match needed {
@@ -36,22 +36,23 @@ pub fn check_agent(node: &NodeName, speaks: &Protocols, level: Level) -> Result<
         _ => ("AgentTooNew", "new", speaks.start()),
     };
     let message = format!(
-        "the agent of {node} is too {age} for this cluster: it speaks version {nearest} of the agent protocol, and the \
-         cluster speaks version {needed}; install the release that the schedulers run. Its containers keep running"
+        "the agent on {node} is too {age} for this cluster: it supports version {nearest} of the agent protocol, but the \
+        cluster uses version {needed}; install the same release as the schedulers. The node's containers keep running"
     );
     Err(with_reason(Code::FailedPrecondition, reason, message))
 }
 
-/// Raises the level whenever this scheduler leads and all are ready for it; ends with the replica.
+/// Raises the cluster version whenever this scheduler is the leader and all members support the next one.
+/// Returns when the Raft replica stops.
 pub async fn run(cluster: Cluster, contacts: Contacts) {
     let mut standing = cluster.handle().subscribe_standing();
     while standing.wait_for(|standing| standing.leads).await.is_ok() {
         if let Some(to) = next_level(&cluster, &contacts).await {
             match cluster.propose_here(Command::new(0, Op::RaiseLevel { to })).await {
                 Ok(applied) if applied.result.is_ok() => {
-                    tracing::info!(level = %to, "the cluster's level is raised")
+                    tracing::info!(level = %to, "raised the cluster version")
                 }
-                // Something has changed since: the next look decides anew.
+                // The state or the leader has changed. The next iteration checks again.
                 Ok(_) | Err(_) => {}
             }
         }
@@ -59,7 +60,7 @@ pub async fn run(cluster: Cluster, contacts: Contacts) {
     }
 }
 
-/// The next level, if everybody knows it.
+/// Returns the next cluster version if all schedulers and agents support it.
 async fn next_level(cluster: &Cluster, contacts: &Contacts) -> Option<Level> {
     let next = cluster.handle().view(State::level).next();
     let protocol = agent_protocol(next);

@@ -1,4 +1,5 @@
-//! Lets any scheduler read the usage that the leader has heard of. A follower fetches a copy for each request.
+//! Gives every scheduler access to the leader's resource usage metrics. A follower fetches a copy for each
+//! request.
 
 use crate::cluster::Cluster;
 use dray_model::usage::NodeUsage;
@@ -13,7 +14,7 @@ use tonic::transport::Channel;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How much of the usage a request needs.
+/// The level of detail of the usage metrics that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Detail {
     /// Only [`Metrics::total`].
@@ -21,7 +22,8 @@ pub(crate) enum Detail {
     Histories,
 }
 
-/// Looks at the state, the leader's metrics and the time. If the leader doesn't answer, no node has recent usage.
+/// Calls `look` with the state, the leader's metrics and the current time. The metrics are empty if the
+/// leader doesn't respond.
 pub(crate) async fn with_metrics<T>(
     cluster: &Cluster,
     detail: Detail,
@@ -31,7 +33,7 @@ pub(crate) async fn with_metrics<T>(
         return cluster.with_metrics(|state, metrics, now_ms| look(state, metrics, now_ms));
     };
     let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch(leader, detail)).await;
-    let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long")));
+    let fetched = fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
     let known = fetched.inspect_err(|error| tracing::warn!(%error, "failed to fetch usage from the leader"));
     cluster.handle().view(|state| {
         let (mut metrics, now_ms) = (Metrics::default(), cluster.handle().now_ms(state));
@@ -44,7 +46,7 @@ pub(crate) async fn with_metrics<T>(
     })
 }
 
-/// The load of the cluster.
+/// Returns the current load of all nodes and tasks.
 pub(crate) async fn loads(cluster: &Cluster) -> Loads {
     with_metrics(cluster, Detail::Histories, |state, metrics, now_ms| metrics.loads(state, now_ms)).await
 }
@@ -58,7 +60,7 @@ async fn fetch(leader: Channel, detail: Detail) -> Result<Vec<KnownUsage>, Statu
     Ok(all)
 }
 
-/// The leader's answer to a follower.
+/// Builds the leader's response to a follower's usage request.
 pub(crate) fn known(cluster: &Cluster, request: UsageRequest) -> Vec<KnownUsage> {
     cluster.with_metrics(|state, metrics, now_ms| {
         let report = |node| match request.totals_only {

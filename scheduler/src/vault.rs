@@ -1,8 +1,9 @@
-//! Encrypts the values of secrets before they reach the log, and decrypts them for those who may have them.
+//! Encrypts secret values before they are written to the Raft log, and decrypts them for authorized callers.
 //!
-//! The cipher is AES-256-GCM. A value's place (`secret/shop/password`) is authenticated with it, so nobody can move a value to
-//! another place. The nonce is an HMAC of place and value, as in RFC 5297's synthetic IV. So the same value in the same place
-//! always has the same ciphertext, and the replicated state can tell whether a value has changed without having the key.
+//! The cipher is AES-256-GCM. A value's path (`secret/shop/password`) is the associated data, so a ciphertext
+//! can't be moved to another path. The nonce is an HMAC of path and value, like the synthetic IV of RFC 5297.
+//! Encryption is therefore deterministic, which lets the state machine detect a changed value without the
+//! key.
 
 use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
@@ -17,14 +18,14 @@ use std::path::Path;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
-/// The shortest content of a key's file.
+/// Minimum length of the key in `secrets.key`.
 const KEY_BYTES_MIN: usize = 32;
 
-/// This scheduler's key, if it has one. Cheap to clone.
+/// Encrypts and decrypts secret values with this scheduler's key, if it has one. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Vault(Option<Arc<Keys>>);
 
-/// What is derived from the key. The `Debug` of ring's keys shows only their algorithms.
+/// The subkeys derived from `secrets.key`. Safe to debug-print: ring's keys show only their algorithm.
 #[derive(Debug)]
 struct Keys {
     cipher: LessSafeKey,
@@ -32,17 +33,17 @@ struct Keys {
     id: u64,
 }
 
-/// Why values can't be encrypted or decrypted.
+/// An error encrypting or decrypting secret values.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VaultError {
-    /// The key's file is missing or empty.
+    /// The `secrets.key` file is missing or empty.
     #[error(
-        "this scheduler has no key for secrets: put the cluster's secrets.key beside its key.pem, and restart it (docs/secrets.md)"
+        "this scheduler has no encryption key for secrets; put the cluster's secrets.key next to its key.pem and restart it (see docs/secrets.md)"
     )]
     NoKey,
-    /// The value in this place doesn't fit the key.
+    /// The value at this path can't be decrypted with this scheduler's key.
     #[error(
-        "{0} doesn't fit this scheduler's secrets.key: restore the key that encrypted it, or set the value again"
+        "failed to decrypt {0} with this scheduler's secrets.key; restore the key that encrypted it, or set the value again"
     )]
     OtherKey(String),
 }
@@ -54,32 +55,32 @@ impl From<VaultError> for Status {
 }
 
 impl Vault {
-    /// Reads the key. If the file is missing or empty, the vault refuses all values.
+    /// Loads the key from `file`. If the file is missing or empty, all encryption and decryption fails.
     ///
     /// # Errors
-    /// The file can't be read, or is too short for a key.
+    /// Fails if the file is unreadable or the key is too short.
     pub fn load(file: &Path) -> anyhow::Result<Vault> {
         let key = match std::fs::read(file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read.with_context(|| format!("read {}", file.display()))?,
+            read => read.with_context(|| format!("failed to read {}", file.display()))?,
         };
         match key.trim_ascii() {
             [] => Ok(Vault::default()),
-            key => Vault::new(key).with_context(|| format!("use {}", file.display())),
+            key => Vault::new(key).with_context(|| format!("invalid key in {}", file.display())),
         }
     }
 
     fn new(key: &[u8]) -> anyhow::Result<Vault> {
-        ensure!(key.len() >= KEY_BYTES_MIN, "a key has at least {KEY_BYTES_MIN} bytes");
+        ensure!(key.len() >= KEY_BYTES_MIN, "the key must be at least {KEY_BYTES_MIN} bytes long");
         let derive = |purpose: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
         let cipher =
-            UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref()).map_err(|_| anyhow!("set up AES"))?;
+            UnboundKey::new(&AES_256_GCM, derive("cipher").as_ref()).map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
         let nonces = hmac::Key::new(HMAC_SHA256, derive("nonces").as_ref());
         let id = u64::from_le_bytes(prefix(&derive("id")));
         Ok(Vault(Some(Arc::new(Keys { cipher: LessSafeKey::new(cipher), nonces, id }))))
     }
 
-    /// A number that tells keys apart, and that anybody may know. Zero without a key.
+    /// Returns a non-secret identifier of the key, or zero if there is no key.
     pub fn key_id(&self) -> u64 {
         self.0.as_ref().map_or(0, |keys| keys.id)
     }
@@ -87,15 +88,15 @@ impl Vault {
     /// Encrypts the values of a secret.
     ///
     /// # Errors
-    /// There is no key.
+    /// Fails if the vault has no key.
     pub fn seal(&self, id: &SecretId, entries: &Entries) -> Result<Values, VaultError> {
         self.each(id, entries, |keys, place, value| keys.seal(place, value))
     }
 
-    /// Decrypts values of a secret.
+    /// Decrypts the values of a secret.
     ///
     /// # Errors
-    /// There is no key, or a value was encrypted with another key.
+    /// Fails if the vault has no key, or if a value was encrypted with a different key.
     pub fn open(&self, id: &SecretId, values: &Values) -> Result<Entries, VaultError> {
         self.each(id, values, Keys::open)
     }

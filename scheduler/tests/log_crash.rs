@@ -1,7 +1,7 @@
-//! `kill -9` of a process that writes the log, at random moments: nothing that
-//! it acknowledged is lost, and the log can always be opened.
+//! Crash test of the Raft log: kills a writer process with SIGKILL at random moments, then checks that the
+//! log opens and has every acknowledged entry.
 //!
-//! The child is this same test binary, told by its environment to write.
+//! The writer is this same test binary, switched to write mode by an environment variable.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 const DIRECTORY: &str = "DRAY_TEST_LOG_DIRECTORY";
 const CRASHES: u64 = 40;
-/// A snapshot is taken this often, so that some crashes hit a compaction.
+/// Number of entries between snapshots. Small, so that some crashes hit a compaction.
 const COMPACTION: u64 = 37;
 
-/// What entry `index` holds; large enough to span pages.
+/// Returns the expected contents of entry `index`, large enough to span pages.
 fn content(index: u64) -> Vec<u8> {
     let mut bytes = index.to_le_bytes().to_vec();
     bytes.resize(8 + usize::try_from(index * 97 % 9_000).unwrap(), 0xa5);
@@ -29,7 +29,7 @@ fn first_index(held: &[Vec<u8>]) -> Option<u64> {
     held.first().map(|bytes| u64::from_le_bytes(bytes[..8].try_into().unwrap()))
 }
 
-/// The next index that a log wants; checks all that it holds.
+/// Opens the log and verifies its contents. Returns the log and the next index to write.
 fn check(directory: &Path) -> (Log, u64) {
     let (log, held) = Log::open(directory).unwrap();
     let snapshot = held.snapshot.map_or(0, |bytes| u64::from_le_bytes(bytes.try_into().unwrap()));
@@ -43,7 +43,7 @@ fn check(directory: &Path) -> (Log, u64) {
     (log, next)
 }
 
-/// Writes until it is killed, and says what is durable.
+/// The writer process: appends entries until it is killed, and prints each index that is durable.
 #[test]
 fn child() {
     let Some(directory) = std::env::var_os(DIRECTORY).map(PathBuf::from) else { return };
@@ -63,7 +63,7 @@ fn child() {
     }
 }
 
-/// Lets a child write for a while and kills it; the last that it acknowledged.
+/// Runs a writer process for `after` and kills it. Returns the last index that the writer acknowledged.
 fn crash(directory: &Path, after: Duration) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["child", "--exact", "--nocapture"])
@@ -96,5 +96,5 @@ fn nothing_acknowledged_is_lost() {
         let (_, next) = check(directory.path());
         assert!(next > acknowledged, "crash {n} after {after:?}: {acknowledged} was durable, {next} is next");
     }
-    assert!(acknowledged > CRASHES, "the children got something done: {acknowledged}");
+    assert!(acknowledged > CRASHES, "the writers made too little progress: {acknowledged} entries");
 }

@@ -1,6 +1,8 @@
-//! Makes manifests of the merged tree. `keys` says which keys exist; each other module converts one subject.
+//! Converts the merged Compose tree to manifests. `keys` lists the known keys; each other module converts one
+//! topic.
 //!
-//! Ranges of values aren't checked here. The manifests are checked like all others, and each field knows its origin.
+//! Value ranges aren't validated here. The generated manifests go through normal manifest validation, and
+//! each field records its source location.
 
 mod container;
 mod copies;
@@ -23,10 +25,10 @@ use objects::Kind;
 use services::Service;
 use std::collections::BTreeMap;
 
-/// The longest name of an object.
+/// Maximum length of an object name.
 const NAME_MAX: usize = 52;
 
-/// What all steps read, and what they collect beside the workloads.
+/// State shared by all conversion steps: the input, and the diagnostics, objects and builds collected so far.
 struct Context<'a> {
     merged: &'a Merged,
     report: &'a mut Report,
@@ -34,7 +36,7 @@ struct Context<'a> {
     builds: Vec<Build>,
 }
 
-/// Converts some keys of a service, and writes fields to a part of a manifest.
+/// Converts some keys of a service into fields of a manifest fragment.
 type Step = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
 pub(crate) fn project(merged: &Merged, report: &mut Report) -> Project {
@@ -60,7 +62,7 @@ pub(crate) fn project(merged: &Merged, report: &mut Report) -> Project {
     }
 }
 
-/// The workloads to apply, and the names of those of other profiles.
+/// Returns the workloads to apply, and the names of the workloads that belong to inactive profiles.
 fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     keys::check_project(&cx.merged.root, cx.report)?;
     let services = services::all(cx)?;
@@ -78,7 +80,8 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     Ok((workloads, inactive))
 }
 
-/// Refuses two workloads with the same name or published port. The cluster would notice only when the first one is applied.
+/// Rejects two workloads with the same name or published port. The cluster would detect the conflict only
+/// after the first is applied.
 fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
     let mut claims = Vec::new();
     for Workload { manifest, .. } in workloads {
@@ -92,14 +95,15 @@ fn check_clashes(workloads: &[Workload], report: &mut Report) -> Result {
     let mut owners = BTreeMap::new();
     for (what, node) in &claims {
         if let Some(first) = owners.insert(what, node) {
-            report.refuse(node, format!("{what} is taken by {}", first.place));
+            report.refuse(node, format!("{what} is already used by {}", first.place));
         }
     }
     Ok(())
 }
 
-/// Puts the workloads first that have the fewest long waits before them. A service may become healthy only with the help of one
-/// that it doesn't name. The sort is stable, so each workload stays after those that it needs.
+/// Sorts workloads by the number of health or completion waits that precede them, fewest first. A service may
+/// need an undeclared dependency to become healthy. The sort is stable, so each workload stays after its
+/// dependencies.
 fn sort_by_waits(workloads: &mut [Workload]) {
     let mut waits = BTreeMap::<String, usize>::new();
     for Workload { manifest, needs } in workloads.iter() {
@@ -156,7 +160,7 @@ fn document(origin: &Node, kind: &str, name: &str) -> Node {
 }
 
 impl<'a> Context<'a> {
-    /// Runs all steps, also after one has found a problem.
+    /// Runs every conversion step on a service, recording errors instead of stopping at the first.
     fn run(&mut self, steps: &[Step], service: &Service<'_>) -> Node {
         let mut fields = service.node.with_keys(&[]);
         for step in steps {
@@ -166,29 +170,30 @@ impl<'a> Context<'a> {
         fields
     }
 
-    /// The name in the cluster of something that belongs to the project.
+    /// Returns the cluster-wide name of a project resource: `PROJECT-NAME`, sanitized.
     fn name_of(&self, own: &str) -> String {
         legal(&format!("{}-{own}", self.merged.name))
     }
 
-    /// The definition of a volume, network, secret or config.
+    /// Looks up the top-level definition of a volume, network, secret or config.
     fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
         let all = self.merged.root.entries_at(section)?;
         all.iter().find(|(known, _)| known == name).map(|(_, node)| node).ok_or_else(|| {
             let hint = meant(name, all.iter().map(|(known, _)| known.as_str()));
-            used_at.remark(format!("the top-level `{section}` has no {name:?}{hint}"))
+            used_at.remark(format!("{name:?} is not defined in the top-level `{section}`{hint}"))
         })
     }
 }
 
-/// Whether a definition says that the thing is made outside of the project.
+/// Whether a top-level definition is marked `external`, i.e. created outside the project.
 fn is_external(definition: &Node) -> Result<bool> {
     Ok(definition.find("external.name").is_some() || definition.is_on("external")?)
 }
 
-/// A name that Dray takes: `My_App` becomes `my-app`. A name that is too long ends in a checksum.
+/// Converts a name to a valid object name: `My_App` becomes `my-app`. An overlong name is truncated and gets
+/// a checksum suffix.
 ///
-/// Volumes are found by these names, so the result for a name must never change.
+/// Volumes are looked up by these names, so the mapping must never change.
 fn legal(name: &str) -> String {
     let words: Vec<_> =
         name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
@@ -199,7 +204,8 @@ fn legal(name: &str) -> String {
     }
 }
 
-/// Converts the value at `key`, if there is one, and sets it as `field`.
+/// For each `(key, field, converter)` in `table`, converts the value at `key` in `from`, if present, and sets
+/// it as `field` in `to`.
 fn carry(from: &Node, to: &mut Node, table: &[(&str, &str, units::Unit)]) -> Result {
     for (key, field, unit) in table {
         if let Some(value) = from.find(key).map(unit).transpose()?.filter(|value| !value.is_null()) {

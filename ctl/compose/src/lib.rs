@@ -1,10 +1,11 @@
-//! Turns Compose files into manifests. `docs/compose.md` says what becomes of each key.
+//! Converts Compose files to manifests. `docs/compose.md` documents how each key is handled.
 //!
-//! This crate reads files. It changes nothing, and knows no cluster. Every value remembers where it was written, also in the
-//! manifests. So a later complaint about a manifest's field can name the line of the Compose file.
+//! This crate only reads files; it has no side effects and never contacts a cluster. Every value keeps its
+//! source location, even in the generated manifests, so a later validation error can point to the line in the
+//! Compose file.
 //!
 //! ```text
-//! read:    YAML -> variables -> long forms -> extends, include, further files -> one tree
+//! read:    YAML -> interpolation -> long syntax -> extends, include, override files -> one tree
 //! convert: keys -> services -> groups that share a task -> their order -> manifests
 //! ```
 
@@ -24,141 +25,139 @@ use report::Report;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The label that says to which project a workload belongs.
+/// The label that identifies a workload's Compose project.
 pub const PROJECT_LABEL: &str = "compose";
 
-/// Variables and their values.
+/// Environment variables, by name.
 pub type Variables = BTreeMap<String, String>;
 
-/// What a user says beside the files.
+/// Conversion options from the command line and the environment.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// The project's name, if the files and their directory shall not decide it.
+    /// Overrides the project name derived from the files and their directory.
     pub name: Option<String>,
-    /// The profiles whose services run, too. `*` means all profiles.
+    /// Profiles to enable. `*` enables all profiles.
     pub profiles: Vec<String>,
-    /// Files with variables, instead of `.env`.
+    /// Env files to read instead of `.env`.
     pub env_files: Vec<PathBuf>,
-    /// The caller's variables. They win over those in files.
+    /// The caller's environment variables. They take precedence over env files.
     pub environment: Variables,
 }
 
-/// What Compose files ask of a cluster.
+/// A converted Compose project: the manifests to apply and the images to build.
 #[derive(Debug)]
 pub struct Project {
-    /// The project's name. The names of all its objects begin with it.
+    /// The project name, which prefixes the names of all its objects.
     pub name: String,
     /// The Secrets that the workloads use.
     pub secrets: Vec<Manifest>,
     /// The Configs that the workloads use.
     pub configs: Vec<Manifest>,
-    /// The workloads. Each comes after those that it needs.
+    /// The workloads, in dependency order.
     pub workloads: Vec<Workload>,
-    /// The names of the workloads that only other profiles have.
+    /// Names of the workloads that belong only to inactive profiles.
     pub inactive: Vec<String>,
-    /// The images that the project makes itself.
+    /// The images to build before the workloads are applied.
     pub builds: Vec<Build>,
-    /// What works differently than under Docker, or is left out.
+    /// Warnings about settings that are ignored or behave differently than in Docker.
     pub notes: Vec<Remark>,
 }
 
-/// A workload, and what it waits for.
+/// A workload manifest and its dependencies.
 #[derive(Debug)]
 pub struct Workload {
-    /// The workload's manifest.
     pub manifest: Manifest,
-    /// What must hold before the manifest is applied.
+    /// Dependencies that must be satisfied before the manifest is applied.
     pub needs: Vec<Need>,
 }
 
-/// One entry of `depends_on`.
+/// A dependency on another workload, converted from `depends_on`.
 #[derive(Debug, Clone)]
 pub struct Need {
     /// The workload to wait for.
     pub workload: String,
-    /// What to wait for.
     pub condition: Condition,
-    /// Whether it is an error if the condition won't be met.
+    /// Whether it is an error if the condition cannot be met.
     pub required: bool,
 }
 
-/// How far another service must have come.
+/// The state that a dependency must reach, as in `depends_on.condition`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// The other workload's containers were started.
+    /// The dependency's containers have started.
     Started,
-    /// The other workload's health check has succeeded.
+    /// The dependency's health check has passed.
     Healthy,
-    /// The other workload has ended with exit code 0.
+    /// The dependency has exited with code 0.
     Completed,
 }
 
-/// An image to build.
+/// An image to build, from a service's `build` section.
 #[derive(Debug, Clone)]
 pub struct Build {
-    /// The name by which the manifests use the image.
+    /// The image name that the manifests reference.
     pub image: String,
-    /// The directory with the files.
+    /// The build context directory.
     pub context: PathBuf,
-    /// The Dockerfile, if it isn't the usual one of the context.
+    /// Path of the Dockerfile, if not the default one in the build context.
     pub dockerfile: Option<PathBuf>,
-    /// The text of the Dockerfile, if the Compose file contains it.
+    /// Dockerfile contents from `dockerfile_inline`.
     pub inline: Option<String>,
-    /// The values of `ARG`.
+    /// Build arguments (`ARG` values).
     pub args: Variables,
     /// The stage to build.
     pub target: Option<String>,
-    /// Whether to build even if the cluster has the image.
+    /// Whether to build even if the cluster already has the image.
     pub always: bool,
-    /// Where `build` is written.
+    /// Location of the `build` key in the Compose file.
     pub place: Place,
 }
 
-/// One document, to be written by serde.
+/// A generated manifest document, serializable with serde.
 #[derive(Clone, serde::Serialize)]
 #[serde(transparent)]
 pub struct Manifest(Node);
 
 impl Project {
-    /// The workload with a name.
+    /// Looks up a workload by name.
     pub fn workload(&self, name: &str) -> Option<&Workload> {
         self.workloads.iter().find(|workload| workload.manifest.name() == name)
     }
 
-    /// All manifests but those of Secrets, in the order in which they are applied.
+    /// Returns all manifests except Secrets, in apply order.
     pub fn public_manifests(&self) -> impl Iterator<Item = &Manifest> {
         self.configs.iter().chain(self.workloads.iter().map(|workload| &workload.manifest))
     }
 }
 
 impl Manifest {
-    /// The name of the object.
+    /// Returns the manifest's `metadata.name`.
     pub fn name(&self) -> &str {
         self.0.find("metadata.name").and_then(|name| name.text().ok()).unwrap_or_default()
     }
 
-    /// The place in a Compose file from which a field was made, such as `spec.template.containers[0].image`. A field that
-    /// the manifest lacks has the place of its parent.
+    /// Returns the Compose file location that a manifest field, such as `spec.template.containers[0].image`,
+    /// was generated from. For a missing field, returns the location of its nearest parent.
     pub fn origin(&self, field: &str) -> &Place {
         &self.0.nearest(field).place
     }
 }
 
 impl std::fmt::Debug for Manifest {
-    /// Leaves the contents out, because they may be secret.
+    /// Prints only the name, because the contents may be secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name())
     }
 }
 
-/// Merges Compose files, given as path and text, and converts them. Later files change what earlier ones say.
+/// Merges Compose files, given as path and contents, and converts them. Later files override earlier ones.
 ///
 /// # Errors
-/// Everything that is wrong with the files, or that Dray refuses.
+/// Returns a diagnostic for every invalid or unsupported setting.
 pub fn convert(files: &[(PathBuf, String)], options: &Options) -> Result<Project, Vec<Remark>> {
     let mut report = Report::default();
     let merged = read::project(files, options, &mut report);
-    // A tree with holes would only cause further complaints about the same mistakes.
+    // Converting an incomplete tree would only produce follow-up errors for the same mistakes.
     let merged = report.keep(merged).filter(|_| report.is_fine());
     let project = merged.map(|merged| convert::project(&merged, &mut report));
     match (project, report.finish()) {

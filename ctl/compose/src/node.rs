@@ -1,36 +1,36 @@
-//! A tree of values that remember where they were written. Both Compose files and the manifests are such trees.
+//! A YAML tree whose values carry their source location. It represents both Compose files and the generated
+//! manifests.
 
 use serde::{Serialize, Serializer};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-/// A file that was read.
+/// A parsed Compose file or env file.
 #[derive(Debug, Default)]
 pub struct File {
-    /// The path, for messages.
+    /// The path as shown in messages.
     pub name: String,
-    /// The absolute directory where the file's relative paths begin.
+    /// The absolute directory against which the file's relative paths are resolved.
     pub(crate) dir: PathBuf,
 }
 
-/// Where a value was written.
+/// The location of a value in a source file.
 #[derive(Debug, Clone, Default)]
 pub struct Place {
-    /// The file.
     pub file: Arc<File>,
-    /// The line, counted from one. Zero means the whole file.
+    /// 1-based line number. Zero refers to the whole file.
     pub line: usize,
-    /// The column, counted from one.
+    /// 1-based column number.
     pub column: usize,
-    /// The keys that lead to the value, such as `services.web.ports[0]`.
+    /// Path of the value within the document, such as `services.web.ports[0]`.
     pub field: String,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct Node {
     pub(crate) value: Value,
-    /// The place of the value's key, if it has one.
+    /// Location of the value's key, if it has one.
     pub(crate) place: Place,
     pub(crate) merging: Merging,
 }
@@ -40,13 +40,13 @@ pub(crate) enum Value {
     #[default]
     Null,
     Text(String),
-    /// A single value without quotes: a number, `true`, `false`, or else a text.
+    /// An unquoted scalar: a number, a boolean or a string.
     Plain(String),
     List(Vec<Node>),
     Map(Vec<(String, Node)>),
 }
 
-/// What a value does to the value that an earlier file has for its key.
+/// How a value is merged with the value that an earlier file has for the same key.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Merging {
     #[default]
@@ -58,7 +58,7 @@ pub(crate) enum Merging {
 }
 
 impl Place {
-    /// The place of a whole file.
+    /// Returns a location that refers to a whole file.
     pub(crate) fn of(path: &Path) -> Place {
         Place { file: Arc::new(File { name: shown(path), ..File::default() }), ..Place::default() }
     }
@@ -78,7 +78,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// The methods that read a node.
+/// Read accessors.
 impl Node {
     pub(crate) fn remark(&self, text: impl Into<String>) -> Remark {
         self.place.remark(text)
@@ -88,21 +88,21 @@ impl Node {
         matches!(self.value, Value::Null)
     }
 
-    /// The value of one key, even if it is null.
+    /// Returns the value of a key, even if it is null.
     pub(crate) fn get(&self, key: &str) -> Option<&Node> {
         self.entries().ok()?.iter().find(|(name, _)| name == key).map(|(_, node)| node)
     }
 
-    /// The value at keys that are joined by dots, unless it is null.
+    /// Returns the value at a dotted path, or `None` if it is missing or null.
     pub(crate) fn find(&self, path: &str) -> Option<&Node> {
         path.split('.').try_fold(self, Node::get).filter(|node| !node.is_null())
     }
 
     pub(crate) fn required(&self, key: &str) -> Result<&Node> {
-        self.find(key).ok_or_else(|| self.remark(format!("`{key}` is missing")))
+        self.find(key).ok_or_else(|| self.remark(format!("`{key}` is required")))
     }
 
-    /// The value at a path such as `a.b[0].c`, or else its nearest parent.
+    /// Returns the value at a path such as `a.b[0].c`, or its nearest existing ancestor.
     pub(crate) fn nearest(&self, path: &str) -> &Node {
         let mut node = self;
         for step in path.split(['.', '[', ']']).filter(|step| !step.is_empty()) {
@@ -116,7 +116,7 @@ impl Node {
     pub(crate) fn text(&self) -> Result<&str> {
         match &self.value {
             Value::Text(text) | Value::Plain(text) => Ok(text),
-            Value::Null => Err(self.remark("has no value")),
+            Value::Null => Err(self.remark("a value is required")),
             Value::List(_) | Value::Map(_) => Err(self.remark("expected a single value")),
         }
     }
@@ -133,7 +133,7 @@ impl Node {
         match &self.value {
             Value::Map(entries) => Ok(entries),
             Value::Null => Ok(&[]),
-            _ => Err(self.remark("expected keys: one `name: value` per line")),
+            _ => Err(self.remark("expected a mapping: one `name: value` per line")),
         }
     }
 
@@ -146,18 +146,18 @@ impl Node {
     }
 
     pub(crate) fn number(&self) -> Result<u64> {
-        self.text()?.parse().map_err(|_| self.remark("expected a whole number, zero or more"))
+        self.text()?.parse().map_err(|_| self.remark("expected a non-negative integer"))
     }
 
-    /// What a word means, by a table.
+    /// Parses an enum value by looking it up in `table`.
     pub(crate) fn choice<T: Copy>(&self, table: &[(&str, T)]) -> Result<T> {
         let word = self.text()?;
         let found = table.iter().find(|(known, _)| *known == word).map(|(_, meaning)| *meaning);
         let known = table.iter().map(|(known, _)| *known);
-        found.ok_or_else(|| self.remark(format!("{word:?} is not known{}", meant(word, known))))
+        found.ok_or_else(|| self.remark(format!("unknown value {word:?}{}", meant(word, known))))
     }
 
-    /// The absolute path that this value names. `~` is the user's home.
+    /// Resolves the value to an absolute path, expanding `~` to the user's home directory.
     pub(crate) fn path(&self) -> Result<PathBuf> {
         let path = Path::new(self.text()?);
         let at_home = path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
@@ -181,7 +181,7 @@ impl Node {
     }
 }
 
-/// Writing. A value that is made from another one has its place.
+/// Constructors and mutators. A node derived from another inherits its source location.
 impl Node {
     pub(crate) fn with(&self, value: Value) -> Node {
         Node { value, place: self.place.clone(), merging: Merging::Merge }
@@ -205,12 +205,12 @@ impl Node {
         ))
     }
 
-    /// Sets the value at keys that are joined by dots.
+    /// Sets the value at a dotted path.
     pub(crate) fn set(&mut self, path: &str, node: Node) {
         *self.slot_at(path) = node;
     }
 
-    /// Adds an item to the list at keys that are joined by dots.
+    /// Appends an item to the list at a dotted path.
     pub(crate) fn push(&mut self, path: &str, item: Node) {
         let list = self.slot_at(path);
         match &mut list.value {
@@ -223,13 +223,13 @@ impl Node {
         path.split('.').fold(self, Node::slot)
     }
 
-    /// The value of one key. A missing key is added with null.
+    /// Returns the value of a key for modification, inserting null if the key is missing.
     pub(crate) fn slot(&mut self, key: &str) -> &mut Node {
         let null = self.with(Value::Null);
         if !matches!(self.value, Value::Map(_)) {
             self.value = Value::Map(Vec::new());
         }
-        let Value::Map(entries) = &mut self.value else { unreachable!("it was just made a map") };
+        let Value::Map(entries) = &mut self.value else { unreachable!("the value was just set to a map") };
         let at = entries.iter().position(|(name, _)| name == key).unwrap_or_else(|| {
             entries.push((key.into(), null));
             entries.len() - 1
@@ -253,7 +253,7 @@ impl Node {
 }
 
 impl PartialEq for Node {
-    /// Compares what is written, wherever and with whichever quotes.
+    /// Compares values, ignoring source location and quoting.
     fn eq(&self, other: &Node) -> bool {
         match (&self.value, &other.value) {
             (Value::Null, Value::Null) => true,
@@ -281,7 +281,7 @@ impl Serialize for Node {
     }
 }
 
-/// An absolute path without `.`, `..` and a last slash. Links aren't followed.
+/// Normalizes an absolute path lexically, removing `.`, `..` and a trailing slash. Symlinks aren't followed.
 pub(crate) fn cleaned(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for part in path.components() {
@@ -293,21 +293,20 @@ pub(crate) fn cleaned(path: &Path) -> PathBuf {
     clean
 }
 
-/// A path for messages: without the working directory.
+/// Formats a path for messages, relative to the working directory if possible.
 pub(crate) fn shown(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(here).unwrap_or(path).display().to_string()
 }
 
-/// The result of a step that stops at its first problem.
+/// The result of a conversion step that stops at its first error.
 pub(crate) type Result<T = ()> = std::result::Result<T, Remark>;
 
-/// A problem or a note.
+/// An error or warning about a location in a Compose file.
 #[derive(Debug, Clone)]
 pub struct Remark {
-    /// What it is about.
     pub place: Place,
-    /// What is the matter, and what to do.
+    /// The message: what is wrong and how to fix it.
     pub text: String,
 }
 
@@ -317,13 +316,13 @@ impl fmt::Display for Remark {
     }
 }
 
-/// Suggests the name that was probably meant, or lists the known names if they are few.
+/// Returns a message suffix that suggests the closest known name, or lists the known names if there are few.
 pub(crate) fn meant<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
     let known: Vec<&str> = known.into_iter().collect();
     let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();
     match nearest {
         Some((distance, name)) if distance <= 1 + written.len() / 4 => format!("; did you mean {name:?}?"),
-        Some(_) if known.len() <= 12 => format!("; known here: {}", known.join(", ")),
+        Some(_) if known.len() <= 12 => format!("; expected one of: {}", known.join(", ")),
         Some(_) | None => String::new(),
     }
 }

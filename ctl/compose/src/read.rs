@@ -1,4 +1,5 @@
-//! Reads the files of a project, and makes one tree of them. This is Compose alone: nothing here knows Dray.
+//! Reads a project's Compose files and merges them into one tree. Implements only the Compose specification,
+//! nothing Dray-specific.
 
 pub(crate) mod dotenv;
 mod long;
@@ -15,15 +16,15 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The size of the largest Compose file, or file of variables.
+/// Maximum size of a Compose file or env file.
 const TEXT_BYTES_MAX: usize = 4 << 20;
-/// How long a chain of `extends` or `include` may be. A longer one is taken for a cycle.
+/// Maximum depth of `extends` or `include`. A deeper chain is reported as a cycle.
 const CHAIN_MAX: usize = 32;
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
-/// All files of a project as one.
+/// The result of merging all Compose files of a project.
 pub(crate) struct Merged {
-    /// The project's directory, without symbolic links.
+    /// The project directory, with symlinks resolved.
     pub(crate) dir: PathBuf,
     pub(crate) name: String,
     pub(crate) root: Node,
@@ -31,7 +32,7 @@ pub(crate) struct Merged {
     pub(crate) profiles: Vec<String>,
 }
 
-/// The Compose file of a directory and its override file, as far as they exist.
+/// Returns the Compose file in a directory and its override file, if they exist.
 pub fn files_in(dir: &Path) -> Vec<PathBuf> {
     let find = |infix: &str| {
         let names =
@@ -44,7 +45,7 @@ pub fn files_in(dir: &Path) -> Vec<PathBuf> {
     find("").map_or(Vec::new(), |main| [main].into_iter().chain(find(".override")).collect())
 }
 
-/// Whether a text is meant as a Compose file and not as a manifest, even if it has mistakes.
+/// Whether `text` looks like a Compose file rather than a manifest, even if it is malformed.
 pub fn is_compose(text: &str) -> bool {
     let documents = yaml::documents(&Arc::default(), text);
     let has = |key: &str| match &documents {
@@ -85,27 +86,27 @@ pub(crate) fn project(files: &[(PathBuf, String)], options: &Options, report: &m
     })
 }
 
-/// Reads a file that is named at a place.
+/// Reads a file of at most `most` bytes. Errors are reported at `named_at`, where the file is referenced.
 pub(crate) fn bytes(path: &Path, most: usize, named_at: &Place) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(most as u64 + 1).read_to_end(&mut bytes));
-    read.map_err(|cause| named_at.remark(format!("can't read {}: {cause}", shown(path))))?;
+    read.map_err(|cause| named_at.remark(format!("failed to read {}: {cause}", shown(path))))?;
     if bytes.len() > most {
-        return Err(named_at.remark(format!("{} is larger than {} KiB", shown(path), most >> 10)));
+        return Err(named_at.remark(format!("{} exceeds {} KiB", shown(path), most >> 10)));
     }
     Ok(bytes)
 }
 
-/// Reads a text file that is named at a place.
+/// Reads a UTF-8 text file. Errors are reported at `named_at`, where the file is referenced.
 pub(crate) fn text(path: &Path, named_at: &Place) -> Result<String> {
     let text = String::from_utf8(bytes(path, TEXT_BYTES_MAX, named_at)?);
-    let text = text.map_err(|_| named_at.remark(format!("{} is not UTF-8 text", shown(path))))?;
+    let text = text.map_err(|_| named_at.remark(format!("{} is not valid UTF-8", shown(path))))?;
     Ok(text.trim_start_matches('\u{feff}').into())
 }
 
 fn dir_of(file: &Path) -> Result<PathBuf> {
     let path = std::path::absolute(file)
-        .map_err(|cause| Place::of(file).remark(format!("can't find its directory: {cause}")))?;
+        .map_err(|cause| Place::of(file).remark(format!("failed to resolve the directory: {cause}")))?;
     Ok(cleaned(&path.join("..")))
 }
 
@@ -113,7 +114,8 @@ fn parse(path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
     yaml::documents(&Arc::new(File { name: shown(path), dir: dir.into() }), text)
 }
 
-/// The `outer` variables, and those of files that they lack. Without files, the directory's `.env` is read.
+/// Merges the variables of env files into `outer`, which takes precedence. If `files` is empty, reads `.env`
+/// in `dir`.
 fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variables> {
     let usual = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
     let mut all = outer.clone();
@@ -124,11 +126,11 @@ fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variab
     Ok(all)
 }
 
-/// Reads documents that have the same variables.
+/// Reads Compose documents that share one set of interpolation variables.
 struct Reader<'a> {
     variables: &'a Variables,
     report: &'a mut Report,
-    /// How many `include`s have led here.
+    /// Current `include` nesting depth.
     includes: usize,
 }
 
@@ -158,7 +160,7 @@ impl Reader<'_> {
                 root.find("services").and_then(|all| all.get(name)).is_some_and(|other| other != service)
             };
             if let Some((name, _)) = included.entries_at("services")?.iter().find(known) {
-                return Err(entry.remark(format!("another included file has a service {name:?}, too")));
+                return Err(entry.remark(format!("service {name:?} is already defined in another included file")));
             }
             merge(&mut root, included);
         }
@@ -166,11 +168,11 @@ impl Reader<'_> {
         Ok(root)
     }
 
-    /// A service of a document, with everything that it extends.
+    /// Reads one service of a document and resolves its `extends` chain.
     fn service(&mut self, document: &Node, written: &Node, chain: usize) -> Result<Node> {
         let mut service = written.clone();
         variables::fill_in(&mut service, self.variables, self.report);
-        // A variable that is still in a value would be split at its colon.
+        // An uninterpolated variable left in a value would be split at its colon.
         if self.report.is_fine() {
             long::rewrite(&mut service, self.report);
         }
@@ -179,14 +181,14 @@ impl Reader<'_> {
             return Ok(service);
         };
         if chain == CHAIN_MAX {
-            return Err(extends.remark("the services extend each other in a cycle"));
+            return Err(extends.remark("services extend each other in a cycle"));
         }
         let other = extends.find("file").map(extended_file).transpose()?;
         let document = other.as_ref().unwrap_or(document);
         let (name, services) = (extends.required("service")?.text()?, document.entries_at("services")?);
         let Some((_, base)) = services.iter().find(|(known, _)| known == name) else {
             let hint = meant(name, services.iter().map(|(known, _)| known.as_str()));
-            return Err(extends.remark(format!("there is no service {name:?}{hint}")));
+            return Err(extends.remark(format!("service {name:?} not found{hint}")));
         };
         let mut base = self.service(document, base, chain + 1)?;
         base.place = service.place.clone();
@@ -194,7 +196,8 @@ impl Reader<'_> {
         Ok(base)
     }
 
-    /// Gives the caller's values to the variables that a service only names.
+    /// Fills in the caller's values for environment variables and build arguments that are listed without a
+    /// value.
     fn inherit_variables(&self, service: &mut Node) {
         for path in ["environment", "build.args"] {
             if service.find(path).is_some()
@@ -207,13 +210,14 @@ impl Reader<'_> {
         }
     }
 
-    /// The project that an entry of `include` names. It has its own directory and its own `.env`.
+    /// Reads the project referenced by an `include` entry. An included project has its own directory and
+    /// `.env`.
     fn included(&mut self, entry: &Node) -> Result<Node> {
         if self.includes == CHAIN_MAX {
-            return Err(entry.remark("the files include each other in a cycle"));
+            return Err(entry.remark("files include each other in a cycle"));
         }
         let files = paths(entry.find("path").unwrap_or(entry))?;
-        let first = files.first().ok_or_else(|| entry.remark("names no file"))?;
+        let first = files.first().ok_or_else(|| entry.remark("at least one file is required"))?;
         let dir = entry.find("project_directory").map_or_else(|| dir_of(first), Node::path)?;
         let env_files = entry.find("env_file").map_or(Ok(Vec::new()), paths)?;
         let variables = with_files(self.variables, &env_files, &dir)?;
@@ -230,7 +234,7 @@ fn extended_file(file: &Node) -> Result<Node> {
     Ok(parse(&path, &text(&path, &file.place)?, &dir_of(&path)?)?.into_iter().next().unwrap_or_default())
 }
 
-/// One path, or a list of paths.
+/// Parses a single path or a list of paths.
 fn paths(node: &Node) -> Result<Vec<PathBuf>> {
     node.items().unwrap_or(std::slice::from_ref(node)).iter().map(Node::path).collect()
 }

@@ -1,8 +1,8 @@
-//! Collects problems and notes, so that a user hears of all of them at once.
+//! Collects errors and warnings so that they can all be reported at once.
 
 use crate::node::{Node, Remark, Result};
 
-/// All remarks so far.
+/// The errors and warnings collected so far.
 #[derive(Default)]
 pub(crate) struct Report {
     problems: Vec<Remark>,
@@ -10,7 +10,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Returns the value of a step, or keeps its problem.
+    /// Returns the value of `result`, or records its error and returns `None`.
     pub(crate) fn keep<T>(&mut self, result: Result<T>) -> Option<T> {
         result.map_err(|problem| self.problems.push(problem)).ok()
     }
@@ -27,7 +27,8 @@ impl Report {
         self.problems.is_empty()
     }
 
-    /// The problems and the notes, in the order of their lines. A line that several services use is mentioned once.
+    /// Returns the errors and the warnings, sorted by location. Duplicates from a line that several services
+    /// share are removed.
     pub(crate) fn finish(mut self) -> (Vec<Remark>, Vec<Remark>) {
         let key = |Remark { place, text }: &Remark| {
             (place.file.name.clone(), place.line, place.column, text.clone())

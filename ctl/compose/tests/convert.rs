@@ -1,4 +1,5 @@
-//! What small Compose files become, and what is said about wrong ones. Whole projects run in `tests/e2e`.
+//! Tests the conversion of small Compose files and the errors for invalid ones. Whole projects are tested in
+//! `tests/e2e`.
 
 #![cfg(test)]
 
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-/// Converts the project `p`, in a directory with some files.
+/// Converts `texts` as project `p`, in a temporary directory with fixture files.
 fn project(texts: &[&str]) -> Result<Project, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
@@ -25,7 +26,7 @@ fn project(texts: &[&str]) -> Result<Project, String> {
     converted.map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
 }
 
-/// A file with the service `a`, whose further keys are in line 4.
+/// Returns a Compose file with one service, `a`, and `keys` inserted at line 4.
 fn service(keys: &str) -> String {
     format!("services:\n  a:\n    image: i\n    {keys}\nvolumes: {{v: }}\n")
 }
@@ -126,27 +127,27 @@ fn problems_name_their_lines() {
         ("user: x\n\ttty: true", 5, "indented with a tab"),
         ("portz: []", 4, "services.a.portz: unknown key; did you mean \"ports\"?"),
         ("deploy: {resources: {limits: {cpu: 1}}}", 4, "did you mean \"cpus\"?"),
-        ("user: $WHO", 4, "the variable WHO isn't set"),
-        ("image: j", 4, "given twice, first in line 3"),
-        ("depends_on: [b]\n  b: {image: i, links: [a]}", 5, "cycle: a -> b -> a"),
-        ("depends_on: [b]\n  b: {image: i, profiles: [x]}", 4, "only with --profile x"),
+        ("user: $WHO", 4, "variable WHO is not set"),
+        ("image: j", 4, "duplicate key \"image\", first defined on line 3"),
+        ("depends_on: [b]\n  b: {image: i, links: [a]}", 5, "cycle between services: a -> b -> a"),
+        ("depends_on: [b]\n  b: {image: i, profiles: [x]}", 4, "requires --profile x"),
         ("depends_on: [aa]", 4, "did you mean \"a\"?"),
         ("extends: a", 4, "extend each other in a cycle"),
         ("\ninclude: [c.yaml]", 5, "include each other in a cycle"),
-        ("\n  A: {image: i}", 5, "the name p-a is taken"),
-        ("ports: ['1:1']\n  b: {image: i, ports: ['1:2']}", 5, "port 1/tcp is taken"),
-        ("networks: [n]", 4, "has no \"n\""),
-        ("env_file: gone", 4, "can't read"),
+        ("\n  A: {image: i}", 5, "the name p-a is already used"),
+        ("ports: ['1:1']\n  b: {image: i, ports: ['1:2']}", 5, "port 1/tcp is already used"),
+        ("networks: [n]", 4, "\"n\" is not defined"),
+        ("env_file: gone", 4, "failed to read"),
         ("privileged: true", 4, "not supported"),
         ("ports: ['192.0.2.1:1:1']", 4, "all addresses"),
-        ("volumes: ['v:/d']\n    scale: 2", 4, "replicas can't share"),
-        ("volumes: ['./large:/d']", 4, "too much to copy"),
-        ("volumes: ['./linked:/d']", 4, "a link to the outside"),
-        ("volumes: ['./a.conf:/a.conf']", 4, "there is no ./a.conf"),
+        ("volumes: ['v:/d']\n    scale: 2", 4, "replicas cannot share"),
+        ("volumes: ['./large:/d']", 4, "exceeds the limit"),
+        ("volumes: ['./linked:/d']", 4, "points outside the mount"),
+        ("volumes: ['./a.conf:/a.conf']", 4, "./a.conf not found"),
         (
             "expose: [1]\n  b: {image: i, network_mode: 'service:a', ports: [1]}",
             5,
-            "a listens on port 1, too",
+            "a also listens on port 1",
         ),
     ] {
         let text = service(keys);

@@ -3,7 +3,7 @@ use crate::layout::Role;
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 
-/// The programs of schedulers and agents.
+/// Paths of the binaries that a local cluster runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Programs {
     /// The path of `dray-scheduler`.
@@ -17,10 +17,10 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// The programs in the same directory as the running one.
+    /// Locates the binaries in the directory of the current executable.
     pub fn beside_this_one() -> Result<Self> {
-        let this = std::env::current_exe().context("find the running program")?;
-        let dir = this.parent().context("the running program is in no directory")?;
+        let this = std::env::current_exe().context("failed to locate the current executable")?;
+        let dir = this.parent().context("the current executable has no parent directory")?;
         let find = |name: &str| {
             let program = dir.join(name);
             ensure!(

@@ -1,4 +1,4 @@
-//! Finds the cgroup that contains all containers of a cluster, and removes it with everything that runs in it.
+//! Locates the cgroup that holds all containers of a local cluster, and removes it along with its processes.
 
 use std::fs;
 use std::io;
@@ -12,26 +12,26 @@ use super::process::{self, Process};
 
 const MOUNT: &str = "/sys/fs/cgroup";
 
-/// How long killed processes may take to end, and their cgroups to become empty.
+/// How long to wait for killed processes to exit and their cgroups to become empty.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where the cgroup of a cluster is.
+/// The location of a local cluster's cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// The path of the cgroup in the agents' configuration.
+    /// The cgroup path as written in the agents' configuration.
     pub(crate) configured: String,
-    /// The directories of the cgroup: one in each hierarchy.
+    /// The cgroup's directory in each hierarchy.
     pub(crate) dirs: Vec<PathBuf>,
 }
 
-/// Decides where the cgroup with this name is. With cgroups v2 it is at the top: this process's own cgroup has
-/// processes, so it can't have cgroups with controllers. With v1 it is below this process's own cgroup, whose
-/// limits then hold for the cluster, too.
+/// Locates the cgroup with this name. On cgroup v2 it is under the root, because the caller's own cgroup
+/// contains processes and so can't enable controllers for children. On v1 it is under the caller's own
+/// cgroup, whose limits then also apply to the cluster.
 pub(crate) fn place(name: &str) -> Result<Place> {
     if Path::new(MOUNT).join("cgroup.controllers").exists() {
         return Ok(Place { configured: format!("/{name}"), dirs: vec![Path::new(MOUNT).join(name)] });
     }
-    let read = |file: &str| fs::read_to_string(file).with_context(|| format!("read {file}"));
+    let read = |file: &str| fs::read_to_string(file).with_context(|| format!("failed to read {file}"));
     let own = own_dirs(&read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?);
     Ok(Place { configured: name.to_owned(), dirs: own.into_iter().map(|dir| dir.join(name)).collect() })
 }
@@ -59,7 +59,8 @@ fn own_dirs(mountinfo: &str, own: &str) -> Vec<PathBuf> {
     mounts.filter_map(dir).collect()
 }
 
-/// The mount point and the options of a cgroup mount. The options of a v2 mount are empty.
+/// Parses a `mountinfo` line into the mount point and options of a cgroup mount. The options are empty for
+/// cgroup v2.
 fn cgroup_mount(line: &str) -> Option<(&str, &str)> {
     let (left, right) = line.split_once(" - ")?;
     let point = left.split(' ').nth(4)?;
@@ -71,7 +72,7 @@ fn cgroup_mount(line: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Whether the controllers of a line in `/proc/self/cgroup` are those of a mount with these options.
+/// Whether the controllers of a `/proc/self/cgroup` line match the mount with these options.
 fn same_hierarchy(controllers: &str, options: &str) -> bool {
     match controllers {
         "" => options.is_empty(),
@@ -79,20 +80,21 @@ fn same_hierarchy(controllers: &str, options: &str) -> bool {
     }
 }
 
-/// Kills all processes in these cgroups and below them, and removes the cgroups. A cgroup that doesn't exist is no error.
+/// Kills all processes in these cgroups and their descendants, then removes the cgroups. Missing cgroups are
+/// ignored.
 pub(crate) fn remove(dirs: &[PathBuf]) -> Result<()> {
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
     while !try_remove(dirs)? {
         if Instant::now() > deadline {
-            bail!("can't remove the cgroups {dirs:?}: a process in them does not end");
+            bail!("timed out removing cgroups {dirs:?}: a process in them did not exit");
         }
         thread::sleep(Duration::from_millis(10));
     }
     Ok(())
 }
 
-/// Tries once to remove the cgroups. Returns whether nothing is left. All hierarchies are thawed first: a process
-/// is in all of them, and doesn't die while it is frozen in one.
+/// Makes one attempt to remove the cgroups, and returns whether all are gone. Thaws every hierarchy first,
+/// because a process that is frozen in any of them doesn't die.
 fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
     let all: Vec<PathBuf> = dirs.iter().flat_map(|dir| tree(dir)).collect();
     all.iter().for_each(|dir| thaw(dir));
@@ -101,7 +103,7 @@ fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
         match fs::remove_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Ok(false),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("remove {}", dir.display()));
+                return Err(error).with_context(|| format!("failed to remove {}", dir.display()));
             }
             Ok(()) | Err(_) => {}
         }
@@ -109,7 +111,7 @@ fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
     Ok(true)
 }
 
-/// A directory and all directories below it. Parents come first.
+/// Lists a directory and all its descendant directories, parents first.
 fn tree(dir: &Path) -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = dir.exists().then(|| dir.to_owned()).into_iter().collect();
     let mut next = 0;
@@ -125,7 +127,7 @@ fn tree(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Thaws the processes of a cgroup, if its hierarchy can freeze them.
+/// Thaws a cgroup, if its hierarchy has a freezer.
 fn thaw(dir: &Path) {
     for (file, value) in [("freezer.state", "THAWED"), ("cgroup.freeze", "0")] {
         let file = dir.join(file);
@@ -175,14 +177,14 @@ mod tests {
         dirs.iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         for dir in &dirs {
-            // A cpuset hierarchy takes no process before it has CPUs; one is enough for the test.
+            // A cpuset cgroup rejects processes until it has CPUs. Joining any one hierarchy is enough here.
             let _ = fs::write(dir.join("cgroup.procs"), child.id().to_string());
         }
         for dir in dirs.iter().filter(|dir| dir.join("freezer.state").exists()) {
             fs::write(dir.join("freezer.state"), "FROZEN").unwrap();
         }
         let removed = remove(&place.dirs);
-        // The child is ours to collect, whatever became of it.
+        // Reap the child whether or not the removal killed it.
         child.kill().unwrap();
         assert!(!child.wait().unwrap().success());
         removed.unwrap();

@@ -1,4 +1,4 @@
-//! Writes the configuration files of schedulers and agents, as text. Pure.
+//! Renders the TOML configuration files of schedulers and agents. Does no I/O.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -7,28 +7,28 @@ use serde::{Deserialize, Serialize};
 
 use super::layout::{CLUSTER_CIDR, Layout, Member, RUN_DIR, Role};
 
-/// What the user has chosen besides the size of the cluster.
+/// The settings of a local cluster other than its size.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Choices {
-    /// Keys and values for the section `timing` of the schedulers' configuration.
+    /// Entries for the `timing` section of the scheduler configuration.
     pub(crate) timing: Vec<(String, u64)>,
-    /// The labels of nodes: the number of a node, a key and a value.
+    /// Node labels, as node number, key and value.
     pub(crate) labels: Vec<(u8, String, String)>,
-    /// How many hollow nodes the cluster has.
+    /// Number of hollow (simulated) nodes.
     #[serde(default)]
     pub(crate) hollow: u32,
-    /// Whether the cluster reaches nothing outside of itself, and nothing reaches it.
+    /// Whether the cluster is cut off from external networks in both directions.
     #[serde(default)]
     pub(crate) is_isolated: bool,
-    /// How much processor time each node offers.
+    /// CPU capacity of each node.
     pub(crate) cpu: String,
-    /// How much memory each node offers.
+    /// Memory capacity of each node.
     pub(crate) memory: String,
-    /// The cgroup that contains the nodes' cgroups, as the agents' configuration names it.
+    /// Parent of the nodes' cgroups, as written in the agents' configuration.
     pub(crate) cgroup: String,
 }
 
-/// The configuration of a member; `None` if the member has no process.
+/// Renders a member's configuration file, or returns `None` if the member runs no daemon.
 pub(crate) fn config(layout: &Layout, member: Member, choices: &Choices) -> Option<String> {
     match member.role {
         Role::Scheduler => Some(scheduler(layout, member, choices)),
@@ -37,7 +37,7 @@ pub(crate) fn config(layout: &Layout, member: Member, choices: &Choices) -> Opti
     }
 }
 
-/// The configuration of `dray-hollow`.
+/// Renders the configuration file of `dray-hollow`.
 fn hollow(layout: &Layout, count: u32) -> String {
     let mut text = String::new();
     line(&mut text, "schedulers", &schedulers(layout));
@@ -72,8 +72,8 @@ fn scheduler(layout: &Layout, member: Member, choices: &Choices) -> String {
     text
 }
 
-/// The `timing` settings of a new cluster: those that the user has chosen, and longer heartbeats if there are hollow nodes.
-/// Thousands of heartbeats every second would take the processor time that the schedulers need.
+/// Returns the `timing` settings of a new cluster: the user's overrides, plus a longer heartbeat interval if
+/// there are hollow nodes. Thousands of heartbeats per second would starve the schedulers of CPU.
 pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)> {
     let has_own =
         chosen.iter().any(|(key, _)| ["heartbeat_ms", "lease_ms", "loss_ms"].contains(&key.as_str()));
@@ -119,7 +119,7 @@ fn path(path: &Path) -> String {
     quoted(&path.to_string_lossy())
 }
 
-/// A JSON string is also a TOML basic string.
+/// Quotes a string for TOML. A JSON string is also a valid TOML basic string.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }

@@ -1,7 +1,9 @@
-//! Removes a local cluster: every process, cgroup, mount, namespace and file that it has made, and nothing else.
+//! Tears down a local cluster: every process, cgroup, mount, namespace and file that it created, and nothing
+//! else.
 //!
-//! This goes by what exists, not by what should exist. So nothing is left after an interrupted `up`, after a crash, or
-//! if a record is lost. If one step fails, the others are tried all the same, and the error names all failures.
+//! Teardown works from what actually exists rather than from recorded state, so it also cleans up after an
+//! interrupted `up`, a crash or a lost record. If a step fails, the remaining steps still run and the error
+//! lists all failures.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,32 +19,32 @@ use super::state::{Record, lock, lock_file};
 use super::{cgroup, namespaces, owner};
 use crate::layout::record_file;
 
-/// How long a daemon may take to end by itself, if its data is kept.
+/// Grace period for a daemon to exit when the cluster's data is kept.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to keep of a cluster.
+/// What to keep when a local cluster is torn down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leave {
-    /// Keep nothing of the cluster.
+    /// Remove everything.
     Nothing,
     /// Keep data, certificates and logs for the next `up`.
     Data,
 }
 
-/// What exists of a cluster.
+/// The resources of a local cluster that currently exist on the host.
 #[derive(Debug, Default)]
 struct Made {
-    /// The directories of the cluster's members, and the directory with the pins of mount namespaces.
+    /// The members' directories and the directory of mount namespace pins.
     dirs: Vec<PathBuf>,
-    /// The pins of the cluster's network and mount namespaces.
+    /// The bind mounts that pin the cluster's network and mount namespaces.
     pins: Vec<PathBuf>,
-    /// The directories of the cgroup with the cluster's containers: one in each hierarchy.
+    /// The directories of the cluster's container cgroup, one per hierarchy.
     cgroups: Vec<PathBuf>,
-    /// The file that marks the cluster's names as its own, see [`owner`].
+    /// The marker file that claims the cluster's host-wide names; see [`owner`].
     mark: Option<PathBuf>,
 }
 
-/// Removes the cluster in a directory, if there is one. `say` gets a text about each step.
+/// Tears down the cluster in `dir`, if there is one. Calls `say` with a description of each step.
 pub fn take_down(dir: &Path, leave: Leave, say: &mut dyn FnMut(String)) -> Result<()> {
     let _held = dir.exists().then(|| lock(dir)).transpose()?;
     let made = Made::find(dir)?;
@@ -54,12 +56,13 @@ pub fn take_down(dir: &Path, leave: Leave, say: &mut dyn FnMut(String)) -> Resul
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
     failures.extend(kill_members(&made).err());
     failures.extend(cgroup::remove(&made.cgroups).err());
-    // Killed agents leave these behind. They are idle and empty, so a kernel without tracefs is no failure.
+    // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as a missing
+    // tracefs.
     let _no_tracefs = container_volume::remove_stale_traces();
     say("namespaces and mounts".to_owned());
     failures.extend(remove_pins(&made).err());
     failures.extend(made.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
-    // Only when everything is unmounted: files on a mount may be somebody else's.
+    // Delete files only if everything was unmounted: a remaining mount may hold files that aren't ours.
     if failures.is_empty() {
         say("files".to_owned());
         failures.extend(remove_files(dir, &made, leave).err());
@@ -68,7 +71,8 @@ pub fn take_down(dir: &Path, leave: Leave, say: &mut dyn FnMut(String)) -> Resul
 }
 
 impl Made {
-    /// Finds what exists of the cluster in a directory. If the directory has no record, nothing in it is a cluster's.
+    /// Discovers the resources of the cluster in `dir`. If `dir` has no cluster record, none of its contents
+    /// count as the cluster's.
     fn find(dir: &Path) -> Result<Self> {
         let mut made = Self::default();
         if record_file(dir).exists() {
@@ -77,7 +81,7 @@ impl Made {
             made.dirs.extend(OUTSIDE_DIRS.map(|name| dir.join(name)));
             made.pins = entries(&pins_dir(dir))?;
         }
-        // The names outside of the directory follow from its path, so they can be found without a record, too.
+        // Host-wide names are derived from the directory's path, so they can be found even without a record.
         let record = Record::load(dir).ok().flatten();
         let record = record.map_or_else(|| Record::without_members(dir), Ok)?;
         if owner::is_owner(dir, &record.layout)? {
@@ -89,7 +93,7 @@ impl Made {
     }
 }
 
-/// Ends the daemons that have a record. If their data is kept, they get time to end by themselves.
+/// Stops the daemons that have a process record: gracefully if the data is kept, otherwise with SIGKILL.
 fn stop_recorded(made: &Made, leave: Leave) -> Result<()> {
     let records = made.dirs.iter().map(|dir| dir.join("process.json"));
     let recorded: Vec<Process> = records.filter_map(|record| Process::load(&record)).collect();
@@ -99,8 +103,8 @@ fn stop_recorded(made: &Made, leave: Leave) -> Result<()> {
     }
 }
 
-/// Kills all processes in the cluster's namespaces: shims, shells, and daemons without a record. A process may start
-/// another one while it is being killed, so this is repeated until none is left.
+/// Kills all processes in the cluster's namespaces: shims, shells and unrecorded daemons. Repeats until none
+/// is left, because a process may fork while being killed.
 fn kill_members(made: &Made) -> Result<()> {
     loop {
         let members = process::members_of(&made.pins)?;
@@ -125,13 +129,13 @@ fn remove_files(dir: &Path, made: &Made, leave: Leave) -> Result<()> {
     made.mark.iter().try_for_each(|mark| remove(mark))?;
     if leave == Leave::Nothing {
         remove(&lock_file(dir))?;
-        // If the directory has other files, too, it stays.
+        // Keep the directory if it contains unrelated files.
         let _ = fs::remove_dir(dir);
     }
     Ok(())
 }
 
-/// What to remove of a cluster's directory.
+/// Returns the paths to delete from a cluster's directory.
 fn files_of(dir: &Path, made: &Made, leave: Leave) -> Vec<PathBuf> {
     match leave {
         Leave::Data => {
@@ -140,13 +144,13 @@ fn files_of(dir: &Path, made: &Made, leave: Leave) -> Vec<PathBuf> {
         }
         Leave::Nothing => {
             let ours = ["ca", "admin", "logs"].map(|name| dir.join(name));
-            // The record comes last: as long as it exists, `down` can be repeated after a failure.
+            // Delete the record last, so that `down` can be retried after a failure.
             made.dirs.iter().cloned().chain(ours).chain([record_file(dir)]).collect()
         }
     }
 }
 
-/// Makes one error of all failures.
+/// Combines all failures into one error.
 fn all_of(failures: Vec<anyhow::Error>) -> Result<()> {
     if failures.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Replaces files as a whole, and reads and removes those that may not exist.
+//! File helpers: atomic replacement, and listing or removing paths that may not exist.
 
 use std::fs;
 use std::io;
@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-/// Replaces the content of a file in one step: who reads it gets the old content or the new, never a part.
+/// Replaces a file's contents atomically: readers see either the old or the new contents.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
-    dray_linux::file::replace_file(file, content).with_context(|| format!("write {}", file.display()))
+    dray_linux::file::replace_file(file, content).with_context(|| format!("failed to write {}", file.display()))
 }
 
-/// Removes a file, a link, or a directory with everything in it. A path that doesn't exist is no error.
+/// Removes a file, symlink or directory tree. Succeeds if the path doesn't exist.
 pub(crate) fn remove(path: &Path) -> Result<()> {
     let removed = match fs::symlink_metadata(path) {
         Ok(data) if data.is_dir() => fs::remove_dir_all(path),
@@ -20,18 +20,18 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     };
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", path.display()))
+            Err(error).with_context(|| format!("failed to remove {}", path.display()))
         }
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-/// The paths of everything in a directory; none if the directory doesn't exist.
+/// Lists the entries of a directory. Returns an empty list if the directory doesn't exist.
 pub(crate) fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         found => {
-            let found = found.with_context(|| format!("read {}", dir.display()))?;
+            let found = found.with_context(|| format!("failed to read {}", dir.display()))?;
             Ok(found.filter_map(|entry| Some(entry.ok()?.path())).collect())
         }
     }

@@ -1,4 +1,4 @@
-//! Finds out whether a local cluster works: by its processes, and by asking its schedulers.
+//! Checks the health of a local cluster by inspecting its processes and querying its schedulers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,37 +14,37 @@ use tonic::transport::{Channel, Endpoint};
 use super::layout::{Layout, Member, Role};
 use super::process::Process;
 
-/// How long a scheduler may take to answer.
+/// Timeout for a status query to one scheduler.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long new schedulers may take to start.
+/// How long to wait for new schedulers to start and accept the bootstrap request.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time between two checks of all members.
+/// Interval between health checks of all members.
 const POLL: Duration = Duration::from_millis(50);
 
-/// How many lines of a log are shown if its daemon has ended.
+/// Number of log lines shown when a daemon has exited.
 const LAST_LINES: usize = 15;
 
-/// Whether a member works.
+/// The health of a member of a local cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// A scheduler that leads.
+    /// A scheduler that is the Raft leader.
     Leader,
-    /// A scheduler that follows.
+    /// A scheduler that is a Raft follower.
     Follower,
-    /// A node that the schedulers hear of.
+    /// A node that the schedulers report as ready.
     Ready,
-    /// A member whose process runs, but doesn't do its work.
+    /// The member's daemon is running but not ready.
     NotReady,
-    /// A member whose process doesn't run.
+    /// The member's daemon is not running.
     Dead,
-    /// A member that needs no process.
+    /// The member has no daemon.
     None,
 }
 
 impl Health {
-    /// Whether the member works.
+    /// Whether the member is ready or has no daemon to check.
     pub fn is_good(self) -> bool {
         match self {
             Self::Leader | Self::Follower | Self::Ready | Self::None => true,
@@ -52,7 +52,7 @@ impl Health {
         }
     }
 
-    /// The state as a word, for people and programs.
+    /// Returns the label used in both human-readable and machine-readable output.
     pub fn word(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -65,23 +65,23 @@ impl Health {
     }
 }
 
-/// The answers of the schedulers.
+/// The schedulers' responses to one round of status queries.
 #[derive(Debug, Default)]
 struct Said {
-    /// Each scheduler's own answer, by number.
+    /// Each scheduler's status response, by scheduler number.
     status: BTreeMap<u8, StatusResponse>,
-    /// The names of the nodes that the leader hears of.
+    /// Names of the ready nodes.
     nodes: Vec<String>,
 }
 
-/// Checks all members once.
+/// Checks the health of every member once.
 pub(crate) async fn look(layout: &Layout) -> BTreeMap<Member, Health> {
     let said = ask_all(layout).await;
     layout.members().into_iter().map(|member| (member, health(layout, member, &said))).collect()
 }
 
-/// Waits until all members work. Fails if a process ends meanwhile, or if this takes too long. `say` gets the names of
-/// the members that are missing.
+/// Waits until all members are healthy. Fails if a daemon exits or the timeout expires. Calls `say` with the
+/// members that aren't ready yet.
 pub(crate) async fn wait(layout: &Layout, patience: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
     let deadline = Instant::now() + patience;
     loop {
@@ -96,14 +96,14 @@ pub(crate) async fn wait(layout: &Layout, patience: Duration, say: &mut dyn FnMu
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("not ready in time: {}; see {}", missing.join(", "), layout.dir.join("logs").display());
+            bail!("timed out waiting for {} to become ready; see {}", missing.join(", "), layout.dir.join("logs").display());
         }
         say(format!("waiting for {}", missing.join(", ")));
         tokio::time::sleep(POLL).await;
     }
 }
 
-/// Has the schedulers found their cluster as soon as all of them answer.
+/// Bootstraps the Raft cluster, retrying until all schedulers respond.
 pub(crate) async fn bootstrap(layout: &Layout) -> Result<()> {
     let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
     let attempt = async || -> Result<()> {
@@ -126,7 +126,7 @@ fn check_alive(layout: &Layout) -> Result<()> {
     let is_dead = |member: &Member| member.has_process() && Process::of(layout, *member).is_none();
     let Some(dead) = layout.members().into_iter().find(is_dead) else { return Ok(()) };
     let log = layout.log(dead);
-    bail!("{dead} has ended; these are the last lines of {}:\n{}", log.display(), last_lines(&log))
+    bail!("{dead} exited; last lines of {}:\n{}", log.display(), last_lines(&log))
 }
 
 async fn connect(socket: &Path) -> Result<Channel> {
@@ -147,7 +147,7 @@ fn health(layout: &Layout, member: Member, said: &Said) -> Health {
     }
 }
 
-/// A scheduler works if it answers and knows a leader.
+/// Returns a scheduler's health. A scheduler is healthy if it responds and knows the leader.
 fn scheduler_health(number: u8, said: &Said) -> Health {
     let Some(status) = said.status.get(&number) else { return Health::NotReady };
     match status.schedulers.iter().find(|scheduler| scheduler.leader) {
@@ -171,7 +171,7 @@ async fn ask_all(layout: &Layout) -> Said {
     said
 }
 
-/// Asks a scheduler for the cluster's status, and for the names of the nodes that it hears of.
+/// Queries one scheduler for the cluster status and the names of the ready nodes.
 async fn ask(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
     let channel = connect(socket).await?;
     let status = ClusterClient::new(channel.clone()).status(StatusRequest {}).await?.into_inner();
@@ -180,7 +180,7 @@ async fn ask(socket: &Path) -> Result<(StatusResponse, Vec<String>)> {
     Ok((status, heard.map(|node| node.name).collect()))
 }
 
-/// The last lines of a log.
+/// Returns the last `LAST_LINES` lines of a log file.
 fn last_lines(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
@@ -216,7 +216,7 @@ mod tests {
         let health: Vec<Health> = look(&layout).await.into_values().collect();
         assert_eq!(health, [Health::Dead, Health::Dead, Health::None]);
         let error = wait(&layout, Duration::from_secs(5), &mut |_| ()).await.unwrap_err();
-        assert!(error.to_string().starts_with("scheduler-1 has ended"), "{error}");
+        assert!(error.to_string().starts_with("scheduler-1 exited"), "{error}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The names, addresses and directories of a local cluster. They all follow from the cluster's directory, and from the
-//! numbers of its schedulers and nodes, so `down` finds what a crashed `up` has left.
+//! The names, addresses and directories of a local cluster. All are derived from the cluster's directory and
+//! its scheduler and node counts, so `down` can find whatever a crashed `up` left behind.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 
 use super::files::entries;
 
-/// The directory of a local cluster, if the user names no other one.
+/// Default directory of a local cluster.
 pub const DEFAULT_DIR: &str = "/var/lib/dray/local";
 
-/// The range of the tasks' IP addresses. It is the schedulers' default, too.
+/// The CIDR for task IP addresses. Matches the schedulers' default.
 pub(crate) const CLUSTER_CIDR: &str = "10.88.0.0/16";
 
-/// The directory with the pins of network namespaces, which `ip netns` uses, too.
+/// Directory of network namespace pins (bind mounts), shared with `ip netns`.
 pub(crate) const NETNS_DIR: &str = "/run/netns";
 
-/// The directory with the marks of local clusters, see [`super::owner`].
+/// Directory of the ownership markers of local clusters; see [`super::owner`].
 const OWNERS_DIR: &str = "/run/dray-local";
 
 /// The `run_dir` of a node. It is on a tmpfs in the node's own mount namespace.
@@ -30,12 +30,12 @@ pub(crate) const RUN_DIR: &str = "/run/dray";
 /// The name of the namespace with the bridge that connects all members.
 const FABRIC: &str = "fabric";
 
-/// The length of the prefix of the network between the members.
+/// Prefix length of the underlay network that connects the members.
 pub(crate) const UNDERLAY_PREFIX: u8 = 24;
 
-/// The most schedulers of a local cluster.
+/// Maximum number of schedulers in a local cluster.
 pub const MAX_SCHEDULERS: u8 = 9;
-/// The most nodes of a local cluster.
+/// Maximum number of nodes in a local cluster.
 pub const MAX_NODES: u8 = 150;
 
 /// The file name of a scheduler's API socket.
@@ -44,36 +44,35 @@ pub(crate) const SOCKET: &str = "api.sock";
 /// The directory and the size of a local cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// The cluster's directory: an absolute path without links.
+    /// The cluster's directory, as an absolute path with symlinks resolved.
     pub dir: PathBuf,
-    /// How many schedulers the cluster has.
+    /// Number of schedulers.
     pub schedulers: u8,
-    /// How many nodes the cluster has.
+    /// Number of nodes.
     pub nodes: u8,
 }
 
-/// The role of a member.
+/// The role of a member of a local cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// The member runs a scheduler.
     Scheduler,
     /// The member runs a node agent.
     Node,
-    /// The member runs nothing. Tests start clients there that are no part of the cluster.
+    /// The member runs no daemon. Tests use it to run clients outside the cluster.
     Client,
 }
 
-/// A member of a local cluster: a network namespace that stands for a machine.
+/// A member of a local cluster: a network namespace that simulates a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
-    /// The member's role.
     pub role: Role,
-    /// The member's number among those with the same role, from 1.
+    /// The member's 1-based index among members with the same role.
     pub number: u8,
 }
 
 impl fmt::Display for Member {
-    /// The member's name, as in `clusterctl local exec NAME`.
+    /// Formats the member's name, as used in `clusterctl local exec NAME`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.role {
             Role::Scheduler => write!(f, "scheduler-{}", self.number),
@@ -84,7 +83,7 @@ impl fmt::Display for Member {
 }
 
 impl Member {
-    /// The member with this name, whether or not a cluster has it.
+    /// Parses a member name such as `node-2`. Doesn't check that the member exists.
     pub fn parse(name: &str) -> Option<Self> {
         let (role, number) = match name.split_once('-') {
             Some(("scheduler", number)) => (Role::Scheduler, number.parse().ok()?),
@@ -95,12 +94,12 @@ impl Member {
         Some(Self { role, number }).filter(|member| member.to_string() == name)
     }
 
-    /// The scheduler with a number, from one on.
+    /// Returns the scheduler with this 1-based number.
     pub fn scheduler(number: u8) -> Self {
         Self { role: Role::Scheduler, number }
     }
 
-    /// The node with a number, from one on.
+    /// Returns the node with this 1-based number.
     pub fn node(number: u8) -> Self {
         Self { role: Role::Node, number }
     }
@@ -110,7 +109,7 @@ impl Member {
         self.role != Role::Client
     }
 
-    /// The member's address on the network between the members.
+    /// The member's IP address on the underlay network.
     pub fn underlay(self) -> Ipv4Addr {
         let host = match self.role {
             Role::Scheduler => self.number,
@@ -120,7 +119,7 @@ impl Member {
         Ipv4Addr::new(10, 77, 0, host)
     }
 
-    /// The address and port that the member's process listens on.
+    /// The address and port that the member's daemon listens on.
     pub fn listen(self) -> SocketAddrV4 {
         let port = match self.role {
             Role::Scheduler => 7000,
@@ -131,7 +130,7 @@ impl Member {
 }
 
 impl Layout {
-    /// All members, in the order in which they are started.
+    /// Returns all members in start order.
     pub fn members(&self) -> Vec<Member> {
         let schedulers = (1..=self.schedulers).map(Member::scheduler);
         let nodes = (1..=self.nodes).map(Member::node);
@@ -139,12 +138,12 @@ impl Layout {
         schedulers.chain(nodes).chain([client]).collect()
     }
 
-    /// The directory of a member.
+    /// The directory that holds a member's configuration, certificates and data.
     pub fn member_dir(&self, member: Member) -> PathBuf {
         self.dir.join(member.to_string())
     }
 
-    /// The directory with the data of a member.
+    /// The `data_dir` of a member's daemon.
     pub fn data_dir(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("data")
     }
@@ -159,37 +158,38 @@ impl Layout {
         self.member_dir(member).join("config.toml")
     }
 
-    /// The file with the id of a member's process.
+    /// The file that records the PID of a member's daemon.
     pub(crate) fn process_record(&self, member: Member) -> PathBuf {
         self.member_dir(member).join("process.json")
     }
 
-    /// The log of a member's process.
+    /// The log file of a member's daemon.
     pub fn log(&self, member: Member) -> PathBuf {
         self.dir.join("logs").join(format!("{member}.log"))
     }
 
-    /// The directory with the pins of the nodes' mount namespaces.
+    /// The directory of bind mounts that pin the nodes' mount namespaces.
     pub(crate) fn pins(&self) -> PathBuf {
         pins_dir(&self.dir)
     }
 
-    /// The pin of a node's mount namespace.
+    /// The bind mount that pins a node's mount namespace.
     pub(crate) fn mount_pin(&self, member: Member) -> PathBuf {
         self.pins().join(format!("{member}.mnt"))
     }
 
-    /// The pin of a member's network namespace, a file for `nsenter --net` and `ip netns`.
+    /// The bind mount that pins a member's network namespace, usable with `nsenter --net` and `ip netns`.
     pub fn netns(&self, member: Member) -> PathBuf {
         self.netns_of(&member.to_string())
     }
 
-    /// The pin of the namespace with the bridge that connects all members.
+    /// The bind mount that pins the fabric network namespace, whose bridge connects all members.
     pub(crate) fn fabric(&self) -> PathBuf {
         self.netns_of(FABRIC)
     }
 
-    /// Whether a file in [`NETNS_DIR`] is the pin of a namespace of this cluster, whatever its size was.
+    /// Whether a file in [`NETNS_DIR`] pins one of this cluster's namespaces, regardless of the cluster's
+    /// current size.
     pub(crate) fn owns_netns(&self, file_name: &str) -> bool {
         let Some(name) = file_name.strip_prefix(&self.netns_prefix()) else { return false };
         name == FABRIC || Member::parse(name).is_some()
@@ -203,7 +203,7 @@ impl Layout {
         }
     }
 
-    /// The mark that this cluster's names belong to it, see [`super::owner`].
+    /// The marker file that claims this cluster's host-wide names; see [`super::owner`].
     pub(crate) fn owner_mark(&self) -> PathBuf {
         Path::new(OWNERS_DIR).join(self.tag().as_deref().unwrap_or("default"))
     }
@@ -219,8 +219,8 @@ impl Layout {
         }
     }
 
-    /// The part of all names that differs between clusters: 48 bits of a hash of the directory's path. The cluster in
-    /// the default directory has no tag, so its names are short.
+    /// Returns the tag that makes this cluster's names unique: 48 bits of a hash of the directory's path. The
+    /// cluster in the default directory has no tag, to keep its names short.
     fn tag(&self) -> Option<String> {
         let hash = digest(&SHA256, self.dir.as_os_str().as_encoded_bytes());
         let tag = || hash.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -228,19 +228,20 @@ impl Layout {
     }
 }
 
-/// Removes links from the path of a cluster's directory, which need not exist. The cluster's names follow from this path,
-/// and the kernel lists mounts by it.
+/// Resolves symlinks in the path of a cluster's directory, which need not exist. The cluster's names are
+/// derived from the resolved path, and the kernel lists mounts by it.
 pub(crate) fn resolve(dir: &Path) -> Result<PathBuf> {
     match (fs::canonicalize(dir), dir.parent(), dir.file_name()) {
         (Err(error), Some(parent), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
             let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
             Ok(resolve(parent)?.join(name))
         }
-        (resolved, ..) => resolved.with_context(|| format!("find {}", dir.display())),
+        (resolved, ..) => resolved.with_context(|| format!("failed to resolve {}", dir.display())),
     }
 }
 
-/// The members that have a directory in a cluster's directory, whatever its size was.
+/// Lists the member directories that exist in a cluster's directory, regardless of the cluster's recorded
+/// size.
 pub(crate) fn member_dirs(dir: &Path) -> Result<BTreeMap<Member, PathBuf>> {
     let member = |path: &Path| Member::parse(path.file_name()?.to_str()?);
     Ok(entries(dir)?.into_iter().filter_map(|path| Some((member(&path)?, path))).collect())
@@ -252,12 +253,12 @@ pub fn sockets(dir: &Path) -> Vec<PathBuf> {
     members.map(|member| member.join(SOCKET)).filter(|socket| socket.exists()).collect()
 }
 
-/// The directory with the pins of mount namespaces in a cluster's directory.
+/// The subdirectory of a cluster's directory that holds the mount namespace pins.
 pub(crate) fn pins_dir(dir: &Path) -> PathBuf {
     dir.join("ns")
 }
 
-/// The file with the record of a cluster.
+/// Path of the cluster record in `dir`.
 pub(crate) fn record_file(dir: &Path) -> PathBuf {
     dir.join("cluster.json")
 }

@@ -1,18 +1,19 @@
-//! Whole clusters on one machine, for trying, demonstrating and testing.
+//! Runs a complete cluster on one machine, for evaluation, demos and tests.
 //!
 //! ```text
-//!   fabric namespace:  one bridge, the wire
+//!   fabric namespace:  one bridge, the underlay network
 //!        |             |              |               |
 //!   scheduler-1 ..  scheduler-N    node-1 ..       client        one network namespace each, on 10.77.0.0/24
 //!        |                            |
 //!   api.sock in DIR             own mount namespace with its own /run, own bridge and VXLAN
 //! ```
 //!
-//! The machine's own network isn't changed: `clusterctl` reaches the schedulers by Unix sockets in the cluster's directory.
-//! Everything that [`Cluster::up`] makes is in this directory, or has a name that follows from it. [`take_down`] removes
-//! exactly that. `owner.rs` explains what happens if two directories give the same names.
+//! The host's network configuration isn't changed: `clusterctl` reaches the schedulers through Unix sockets
+//! in the cluster's directory. Everything that [`Cluster::up`] creates is either in that directory or has a
+//! name derived from it, and [`take_down`] removes exactly those resources. `owner.rs` explains how name
+//! collisions between directories are handled.
 //!
-//! Errors are texts for people. Callers print them, and decide nothing by them.
+//! Errors are human-readable messages. Callers should print them, not match on them.
 
 mod binaries;
 mod cgroup;
@@ -48,30 +49,29 @@ use nix::sys::signal::Signal;
 use self::process::Process;
 use self::state::Record;
 
-/// The state of a member.
+/// The observed state of a member of a local cluster.
 #[derive(Debug)]
 pub struct State {
-    /// Whether the member works.
     pub health: Health,
-    /// The id of the member's process, if that runs.
+    /// PID of the member's daemon, if it is running.
     pub pid: Option<i32>,
-    /// Whether the member is connected to the others.
+    /// Whether the member is connected to the underlay network.
     pub is_connected: bool,
 }
 
-/// A local cluster, whether or not it runs.
+/// A local cluster, running or stopped.
 #[derive(Debug)]
 pub struct Cluster {
     record: Record,
 }
 
 impl Cluster {
-    /// The cluster in a directory; `None` if there is none.
+    /// Opens the cluster in `dir`, or returns `None` if there is none.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
         Ok(Record::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
     }
 
-    /// Starts the cluster in a directory, or makes a new one there. `say` gets a text about each step.
+    /// Starts the cluster in `dir`, creating it if needed. Calls `say` with a description of each step.
     pub async fn up(
         dir: &Path,
         wish: &Wish,
@@ -90,8 +90,8 @@ impl Cluster {
         Ok(Self { record })
     }
 
-    /// Waits until all members work. Fails if a process ends meanwhile, or if this takes too long. `say` gets the names of
-    /// the members that are missing.
+    /// Waits until all members are healthy. Fails if a daemon exits or the timeout expires. Calls `say` with
+    /// the members that aren't ready yet.
     pub async fn until_ready(&self, timeout: Duration, say: &mut dyn FnMut(String)) -> Result<()> {
         health::wait(self.layout(), timeout, say).await?;
         cgroup::lower_cpu_weight(&self.record.cgroups)
@@ -102,9 +102,9 @@ impl Cluster {
         &self.record.layout
     }
 
-    /// Checks all members once.
+    /// Returns the current state of every member.
     pub async fn look(&self) -> Result<BTreeMap<Member, State>> {
-        // A cluster that is stopped has no wire, and this must not make one.
+        // A stopped cluster has no fabric namespace, and a status check must not create one.
         let wire = match NetNs::open(&self.layout().fabric()) {
             Ok(fabric) => Some(Wire::ensure(&fabric).await?),
             Err(_) => None,
@@ -121,29 +121,29 @@ impl Cluster {
         Ok(states)
     }
 
-    /// Starts the process of a member. Fails if it already runs.
+    /// Starts a member's daemon. Fails if it is already running.
     pub fn start(&self, member: Member, programs: &Programs) -> Result<()> {
-        ensure!(member.has_process(), "{member} has no process");
+        ensure!(member.has_process(), "{member} has no daemon");
         let started = up::start_member(self.layout(), member, programs)?;
-        started.map(drop).with_context(|| format!("{member} runs already"))
+        started.map(drop).with_context(|| format!("{member} is already running"))
     }
 
-    /// Sends a signal to the process of a member. After SIGKILL, waits until the process has ended.
+    /// Sends a signal to a member's daemon. For SIGKILL, also waits for the process to exit.
     pub fn signal(&self, member: Member, signal: Signal) -> Result<()> {
-        ensure!(member.has_process(), "{member} has no process");
-        let process = Process::of(self.layout(), member).with_context(|| format!("{member} does not run"))?;
+        ensure!(member.has_process(), "{member} has no daemon");
+        let process = Process::of(self.layout(), member).with_context(|| format!("{member} is not running"))?;
         match signal {
             Signal::SIGKILL => process::kill(&[process]),
             other => process.signal(other).map(drop),
         }
     }
 
-    /// Disconnects a member from the others. Its packets are lost, as if its cable were broken.
+    /// Partitions a member from the others. Its packets are dropped, as if its cable were unplugged.
     pub async fn cut(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.cut(&member.to_string()).await?)
     }
 
-    /// Connects a member that was cut off.
+    /// Reconnects a partitioned member.
     pub async fn join(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.join(&member.to_string()).await?)
     }
@@ -152,7 +152,7 @@ impl Cluster {
         Ok(Wire::ensure(&namespaces::ensure_netns(&self.layout().fabric())?).await?)
     }
 
-    /// Runs `work` on a thread of its own in a member's namespaces. Processes that it starts are in them, too.
+    /// Runs `work` on a new thread inside a member's namespaces. Processes that `work` spawns inherit them.
     pub fn inside<T: Send>(&self, member: Member, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         namespaces::inside(self.layout(), member, work)
     }

@@ -1,12 +1,13 @@
-//! Joins a local cluster to the machine that it runs on: its tasks reach what the machine reaches, and their published ports answer at
-//! the machine's own `localhost`.
+//! Connects a local cluster to its host: tasks can reach whatever the host can, and their published ports are
+//! available on the host's `localhost`.
 //!
 //! ```text
-//! task --> node --> the wire's namespace --> pasta --> the machine's sockets --> its loopback, its network
+//! task --> node --> fabric namespace --> pasta --> host sockets --> host loopback and network
 //! localhost:PORT <-- clusterctl local ports <-- published port of a node
 //! ```
 //!
-//! Nothing of the machine's own links, routes and rules is touched: pasta, of Debian's package passt, has ordinary sockets there.
+//! The host's links, routes and firewall rules aren't modified: pasta (Debian package passt) uses ordinary
+//! sockets there.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -27,19 +28,19 @@ use super::namespaces;
 use super::process::{self, Daemon, Process};
 use crate::binaries::Programs;
 
-/// The directories with the records of both processes.
+/// The directories that hold the process records of pasta and the port forwarder.
 pub(crate) const OUTSIDE_DIRS: [&str; 2] = ["outside", "ports"];
 
-/// The wire's own address, by which everybody on it reaches the outside.
+/// The fabric namespace's address, which is the default gateway of all members.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
-/// Where the machine's own resolver answers the nodes.
+/// The address at which pasta forwards the nodes' DNS queries to the host's resolver.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
 
-/// How long pasta may take to make its link.
+/// How long to wait for pasta to set up its network interface.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Joins a cluster to the machine. May be repeated.
+/// Connects a cluster to the host's network. Idempotent.
 pub(crate) async fn join(layout: &Layout, programs: &Programs) -> Result<()> {
     let fabric = namespaces::ensure_netns(&layout.fabric())?;
     start_pasta(layout, &fabric)?;
@@ -57,19 +58,19 @@ pub(crate) async fn join(layout: &Layout, programs: &Programs) -> Result<()> {
     start(layout, OUTSIDE_DIRS[1], &programs.clusterctl, &arguments.collect::<Vec<_>>())
 }
 
-/// Starts a process in the machine's own namespaces, unless it runs.
+/// Starts a helper process in the host's namespaces, unless it is already running.
 fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> Result<()> {
     let dir = layout.dir.join(name);
     let record = dir.join("process.json");
     if Process::load(&record).is_some_and(Process::is_alive) {
         return Ok(());
     }
-    fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let log = layout.dir.join("logs").join(format!("{name}.log"));
     process::start(&Daemon { program, arguments, log: &log })?.store(&record)
 }
 
-/// Starts pasta, and waits until the wire's namespace has its link.
+/// Starts pasta and waits until the fabric namespace has a default route.
 fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
     let (pin, resolver) = (layout.fabric(), RESOLVER.to_string());
     let options =
@@ -78,7 +79,7 @@ fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
     start(layout, OUTSIDE_DIRS[0], &find_pasta()?, &arguments)?;
     let deadline = Instant::now() + LINK_TIMEOUT;
     while !fabric.run(has_default_route)? {
-        ensure!(Instant::now() < deadline, "pasta has made no link; logs/{}.log says why", OUTSIDE_DIRS[0]);
+        ensure!(Instant::now() < deadline, "timed out waiting for pasta to set up its interface; see logs/{}.log", OUTSIDE_DIRS[0]);
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
@@ -87,38 +88,40 @@ fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
 fn find_pasta() -> Result<PathBuf> {
     let places = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&places).map(|dir| dir.join("pasta")).find(|program| program.exists());
-    found.context("there is no pasta: install Debian's package passt, and start the cluster again")
+    found.context("pasta not found in PATH; install the passt package and restart the cluster")
 }
 
-/// Whether the calling thread's namespace has a way to the outside (proc_pid_net(5)).
+/// Whether the calling thread's network namespace has a default route (proc_pid_net(5)).
 fn has_default_route() -> bool {
     let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
     routes.lines().skip(1).any(|route| route.split_whitespace().nth(1) == Some("00000000"))
 }
 
-/// Has the calling thread's namespace pass packets on for the wire, with its own address.
+/// Enables IP forwarding in the calling thread's network namespace, and masquerades traffic that leaves the
+/// underlay.
 fn share() -> Result<()> {
-    fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("forward packets")?;
+    fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("failed to enable IP forwarding")?;
     let rules = format!(
         "table ip outside {{ }}\ndelete table ip outside\ntable ip outside {{\n chain leaving {{\n type nat hook postrouting priority \
          srcnat\n oifname != \"{SWITCH}\" masquerade\n }}\n}}\n"
     );
-    let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().context("run nft")?;
-    nft.stdin.take().context("a pipe was asked for")?.write_all(rules.as_bytes())?;
+    let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().context("failed to run nft")?;
+    nft.stdin.take().context("stdin of nft is not piped")?.write_all(rules.as_bytes())?;
     if nft.wait()?.success() {
         Ok(())
     } else {
-        bail!("nft refuses a rule for the cluster's way to the outside")
+        bail!("nft rejected the masquerade rule for the cluster's outbound traffic")
     }
 }
 
-/// Has the calling thread's mount namespace see another list of resolvers: the machine's may be on its loopback.
+/// Mounts a replacement `resolv.conf` in the calling thread's mount namespace, because the host's resolver
+/// may be on the host's loopback.
 fn replace_resolvers(layout: &Layout) -> Result<()> {
     let file = layout.dir.join(OUTSIDE_DIRS[0]).join("resolv.conf");
     fs::write(&file, format!("nameserver {RESOLVER}\n"))
-        .with_context(|| format!("write {}", file.display()))?;
+        .with_context(|| format!("failed to write {}", file.display()))?;
     let own = Path::new("/etc/resolv.conf");
     let own = fs::canonicalize(own).unwrap_or_else(|_| own.to_owned());
     let none = None::<&str>;
-    mount(Some(&file), &own, none, MsFlags::MS_BIND, none).with_context(|| format!("mount {}", own.display()))
+    mount(Some(&file), &own, none, MsFlags::MS_BIND, none).with_context(|| format!("failed to mount {}", own.display()))
 }

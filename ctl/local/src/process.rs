@@ -1,7 +1,7 @@
-//! Starts the daemons of a local cluster, finds them again, and ends them and no others.
+//! Starts, tracks and stops the daemons of a local cluster, without ever signaling an unrelated process.
 //!
-//! A process is identified by its id *and* its start time, because the kernel uses ids again. Nothing here goes by the
-//! name of a program.
+//! A process is identified by its PID *and* start time, because the kernel reuses PIDs. Processes are never
+//! matched by name.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs;
@@ -25,74 +25,73 @@ use serde::{Deserialize, Serialize};
 use super::files::replace;
 use super::layout::{Layout, Member};
 
-/// The time between two checks whether a process has ended.
+/// Polling interval while waiting for a process to exit.
 const POLL: Duration = Duration::from_millis(10);
 
-/// A process.
+/// A process, identified by PID and start time to guard against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Process {
-    /// The process id.
     pub(crate) pid: i32,
-    /// The start time, in the kernel's ticks since boot.
+    /// Start time, in clock ticks since boot.
     pub(crate) started: u64,
 }
 
-/// The record of a process.
+/// The contents of a `process.json` file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
     process: Process,
-    /// The path of the file that the record was written to.
+    /// The path that the record was written to, used to detect copied directories.
     file: PathBuf,
 }
 
-/// A daemon to start.
+/// The command line and log file of a daemon to start.
 #[derive(Debug)]
 pub(crate) struct Daemon<'a> {
-    /// The path of the daemon's program.
+    /// Path of the daemon's binary.
     pub(crate) program: &'a Path,
-    /// The arguments of the daemon's program.
     pub(crate) arguments: &'a [&'a OsStr],
     /// The file to which the daemon's output is appended.
     pub(crate) log: &'a Path,
 }
 
 impl Process {
-    /// The process that has this id now; `None` if there is none, or if it is a zombie.
+    /// Looks up the live process with this PID. Returns `None` if there is none or it is a zombie.
     pub(crate) fn find(pid: i32) -> Option<Self> {
         let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
         (!['Z', 'X'].contains(&stat.state)).then_some(Self { pid, started: stat.starttime })
     }
 
-    /// The process of a member; `None` if it doesn't run.
+    /// Returns a member's daemon process, or `None` if it isn't running.
     pub(crate) fn of(layout: &Layout, member: Member) -> Option<Self> {
         Self::load(&layout.process_record(member)).filter(|process| process.is_alive())
     }
 
-    /// Whether the process still runs.
+    /// Whether the process is still running.
     pub(crate) fn is_alive(self) -> bool {
         Self::find(self.pid) == Some(self)
     }
 
-    /// Sends a signal to the process. Returns whether the process still ran.
+    /// Sends a signal to the process. Returns `false` if it had already exited.
     pub(crate) fn signal(self, signal: Signal) -> Result<bool> {
         if !self.is_alive() {
             return Ok(false);
         }
         match nix::sys::signal::kill(Pid::from_raw(self.pid), signal) {
             Err(Errno::ESRCH) => Ok(false),
-            sent => sent.map(|()| true).with_context(|| format!("send {signal} to process {}", self.pid)),
+            sent => sent.map(|()| true).with_context(|| format!("failed to send {signal} to process {}", self.pid)),
         }
     }
 
-    /// Reads the record of a process; `None` if there is no valid one. A record that was copied from another directory isn't
-    /// valid, because its process belongs to the cluster there. A record that was moved with its directory is valid.
+    /// Reads a process record, or returns `None` if it is missing or invalid. A record copied from another
+    /// directory is invalid, because its process belongs to the original cluster. A record moved with its
+    /// directory stays valid.
     pub(crate) fn load(file: &Path) -> Option<Self> {
         let text = fs::read(file).ok()?;
         let record: Record = serde_json::from_slice(&text).ok()?;
         (record.file == file || !record.file.exists()).then_some(record.process)
     }
 
-    /// Writes the record of the process.
+    /// Atomically writes the process's record to `file`.
     pub(crate) fn store(self, file: &Path) -> Result<()> {
         replace(file, &serde_json::to_vec(&Record { process: self, file: file.to_owned() })?)
     }
@@ -100,11 +99,11 @@ impl Process {
 
 /// Starts a daemon in the namespaces of the calling thread.
 pub(crate) fn start(daemon: &Daemon<'_>) -> Result<Process> {
-    let text = |text: &OsStr| CString::new(text.as_bytes()).context("a zero byte in an argument");
+    let text = |text: &OsStr| CString::new(text.as_bytes()).context("argument contains a NUL byte");
     let program = daemon.program.as_os_str();
     let arguments = [&program].into_iter().chain(daemon.arguments);
     let arguments = arguments.map(|argument| text(argument)).collect::<Result<Vec<_>>>()?;
-    // The output goes to a file, which should have no colours.
+    // Disable colors, since the output goes to a file.
     let plain = (OsString::from("NO_COLOR"), OsString::from("1"));
     let environment = std::env::vars_os()
         .filter(|(key, _)| *key != plain.0)
@@ -113,8 +112,8 @@ pub(crate) fn start(daemon: &Daemon<'_>) -> Result<Process> {
         .collect::<Result<Vec<_>>>()?;
     let actions = streams(daemon.log)?;
     let pid = posix_spawn(daemon.program, &actions, &attributes()?, &arguments, &environment)
-        .with_context(|| format!("start {}", daemon.program.display()))?;
-    Process::find(pid.as_raw()).with_context(|| format!("{} ended at once", daemon.program.display()))
+        .with_context(|| format!("failed to start {}", daemon.program.display()))?;
+    Process::find(pid.as_raw()).with_context(|| format!("{} exited immediately", daemon.program.display()))
 }
 
 fn streams(log: &Path) -> Result<PosixSpawnFileActions> {
@@ -126,7 +125,7 @@ fn streams(log: &Path) -> Result<PosixSpawnFileActions> {
     Ok(actions)
 }
 
-/// The attributes of a daemon's process: it has a session of its own, and blocks and ignores no signal.
+/// Returns the spawn attributes of a daemon: a new session, with no signals blocked or ignored.
 fn attributes() -> Result<PosixSpawnAttr> {
     let mut attributes = PosixSpawnAttr::init()?;
     let new_session = PosixSpawnFlags::from_bits_retain(libc::POSIX_SPAWN_SETSID.into());
@@ -139,7 +138,7 @@ fn attributes() -> Result<PosixSpawnAttr> {
     Ok(attributes)
 }
 
-/// Asks processes to end, and kills those that still run after `grace`.
+/// Sends SIGTERM to processes, and SIGKILL to those still running after `grace`.
 pub(crate) fn stop(processes: &[Process], grace: Duration) -> Result<()> {
     for process in processes {
         process.signal(Signal::SIGTERM)?;
@@ -150,13 +149,13 @@ pub(crate) fn stop(processes: &[Process], grace: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Kills processes, and waits until they have ended.
+/// Sends SIGKILL to processes and waits for them to exit.
 pub(crate) fn kill(processes: &[Process]) -> Result<()> {
     for process in processes {
         process.signal(Signal::SIGKILL)?;
     }
     let patience = Duration::from_secs(10);
-    ensure!(wait_gone(processes, patience), "the processes {processes:?} still run 10 s after SIGKILL");
+    ensure!(wait_gone(processes, patience), "processes {processes:?} are still running 10s after SIGKILL");
     Ok(())
 }
 
@@ -171,7 +170,7 @@ fn wait_gone(processes: &[Process], patience: Duration) -> bool {
     }
 }
 
-/// All processes in the namespaces with these pins, except this one.
+/// Lists all processes in the namespaces pinned at `pins`, except the current process.
 pub(crate) fn members_of(pins: &[PathBuf]) -> Result<Vec<Process>> {
     let wanted: Vec<_> = pins.iter().filter_map(|pin| identity(pin).ok()).collect();
     let mut found = Vec::new();
@@ -184,15 +183,15 @@ pub(crate) fn members_of(pins: &[PathBuf]) -> Result<Vec<Process>> {
     Ok(found)
 }
 
-/// The device and the inode of a namespace, which identify it.
+/// Returns the device and inode numbers that identify a namespace.
 fn identity(namespace: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(namespace).map(|data| (data.dev(), data.ino()))
 }
 
 fn all_pids() -> Result<Vec<i32>> {
-    let entries = fs::read_dir("/proc").context("read /proc")?;
+    let entries = fs::read_dir("/proc").context("failed to read /proc")?;
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let this = i32::try_from(std::process::id()).context("this process's id")?;
+    let this = i32::try_from(std::process::id()).context("own PID is out of range")?;
     Ok(pids.filter(|&pid| pid != this).collect())
 }
 

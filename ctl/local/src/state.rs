@@ -1,4 +1,4 @@
-//! The record of a local cluster, and the lock that lets only one command change the cluster at a time.
+//! The persisted record of a local cluster, and the lock that prevents concurrent changes to the cluster.
 
 use crate::layout::record_file;
 use std::fs::{self, File};
@@ -15,28 +15,30 @@ use super::files::replace;
 use super::layout::Layout;
 use super::{cgroup, owner};
 
-/// The record of a cluster. It is written before anything is made, so that everything can be found again.
+/// The persisted description of a local cluster. Written before any resource is created, so that teardown can
+/// find everything.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The cluster's directory and size.
     pub(crate) layout: Layout,
-    /// What the user has chosen for the configuration.
+    /// The settings from which the daemons' configuration is generated.
     pub(crate) choices: Choices,
-    /// The cgroup of the containers: one directory in each hierarchy.
+    /// The directories of the containers' cgroup, one per hierarchy.
     pub(crate) cgroups: Vec<PathBuf>,
-    /// Whether the schedulers have founded their cluster. They never do that a second time, even if their data is gone.
+    /// Whether the Raft cluster has been bootstrapped. It is never bootstrapped twice, even if the
+    /// schedulers' data is lost.
     pub(crate) is_bootstrapped: bool,
 }
 
-/// The right to change a cluster. While this exists, other commands that want to change the cluster fail.
+/// An exclusive lock on a local cluster. While it is held, other commands that modify the cluster fail.
 #[derive(Debug)]
 pub(crate) struct Lock {
     _file: Flock<File>,
 }
 
 impl Record {
-    /// The record of the cluster in a directory; `None` if there is no cluster. If the directory was copied or moved, the
-    /// cluster in it gets names of its own.
+    /// Opens the record of the cluster in `dir`, or returns `None` if there is none. If the directory was
+    /// copied or moved, the cluster gets new names derived from the new path.
     pub(crate) fn open(dir: &Path) -> Result<Option<Self>> {
         let Some(record) = Self::load(dir)? else { return Ok(None) };
         if record.layout.dir == dir { Ok(Some(record)) } else { record.settled_in(dir).map(Some) }
@@ -45,8 +47,8 @@ impl Record {
     fn settled_in(self, dir: &Path) -> Result<Self> {
         ensure!(
             !owner::is_owner(dir, &self.layout)?,
-            "{here} was moved from {before} while its cluster ran: end what runs with `clusterctl local down \
-             --keep-data --dir {here}`",
+            "{here} was moved from {before} while its cluster was running; stop the cluster with `clusterctl local down \
+            --keep-data --dir {here}`",
             here = dir.display(),
             before = self.layout.dir.display(),
         );
@@ -60,28 +62,28 @@ impl Record {
         })
     }
 
-    /// A record for a directory that has no valid one.
+    /// Returns a placeholder record for a directory that has no valid one.
     pub(crate) fn without_members(dir: &Path) -> Result<Self> {
         let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0 };
         let cgroups = cgroup::place(&layout.cgroup())?.dirs;
         Ok(Self { layout, choices: Choices::default(), cgroups, is_bootstrapped: false })
     }
 
-    /// Reads the record in a directory, as it was written; `None` if there is none.
+    /// Reads the record in `dir` without adjusting it for a moved directory. Returns `None` if there is none.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>> {
         let file = record_file(dir);
         match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             bytes => {
-                let bytes = bytes.with_context(|| format!("read {}", file.display()))?;
+                let bytes = bytes.with_context(|| format!("failed to read {}", file.display()))?;
                 let record: Self =
-                    serde_json::from_slice(&bytes).with_context(|| format!("read {}", file.display()))?;
+                    serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", file.display()))?;
                 Ok(Some(record))
             }
         }
     }
 
-    /// Writes the record.
+    /// Atomically writes the record to the cluster's directory.
     pub(crate) fn store(&self) -> Result<()> {
         replace(&record_file(&self.layout.dir), &serde_json::to_vec_pretty(self)?)
     }
@@ -92,19 +94,19 @@ pub(crate) fn lock_file(dir: &Path) -> PathBuf {
     dir.join("cluster.lock")
 }
 
-/// Takes the right to change the cluster in a directory. The directory must exist.
+/// Locks the cluster in `dir`, which must exist. Fails immediately if another command holds the lock.
 pub(crate) fn lock(dir: &Path) -> Result<Lock> {
     let file = lock_file(dir);
-    let open = File::create(&file).with_context(|| format!("open {}", file.display()))?;
+    let open = File::create(&file).with_context(|| format!("failed to open {}", file.display()))?;
     match Flock::lock(open, FlockArg::LockExclusiveNonblock) {
         Ok(file) => Ok(Lock { _file: file }),
         Err((_, Errno::EWOULDBLOCK)) => {
             bail!(
-                "another `clusterctl local` changes the cluster in {} right now; wait until it is done",
+                "another `clusterctl local` command is modifying the cluster in {}; retry when it has finished",
                 dir.display()
             )
         }
-        Err((_, errno)) => Err(anyhow!(errno)).with_context(|| format!("lock {}", file.display())),
+        Err((_, errno)) => Err(anyhow!(errno)).with_context(|| format!("failed to lock {}", file.display())),
     }
 }
 

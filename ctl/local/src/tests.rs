@@ -1,4 +1,4 @@
-//! Whole clusters of placeholder processes, on the real kernel. Needs root.
+//! Tests local clusters on the real kernel, with placeholder daemons. Requires root.
 
 use std::fs;
 use std::io::Read;
@@ -14,7 +14,7 @@ use super::state::Record;
 use super::up::{Wish, bring_up, open_dir, plan_cluster, start_member};
 use crate::binaries::Programs;
 
-/// A cluster in a directory of its own, which is taken down whatever happens.
+/// A test cluster in a temporary directory, torn down on drop.
 struct Cluster {
     record: Record,
     programs: Programs,
@@ -58,7 +58,7 @@ impl Cluster {
         Process::load(&self.layout().process_record(member)).unwrap()
     }
 
-    /// Everything outside of the cluster's directory that belongs to the cluster.
+    /// Lists the mounts, namespaces and cgroups that the cluster has on the host.
     fn traces(&self) -> Vec<String> {
         let home = self.layout().dir.to_str().unwrap();
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -88,7 +88,7 @@ async fn a_cluster_comes_and_goes_without_a_trace() {
     assert!(processes.len() == 3 && processes.iter().all(|process| process.is_alive()));
 
     cluster.up_again().await;
-    assert_eq!(cluster.process(Member::node(1)), processes[1], "what runs is left running");
+    assert_eq!(cluster.process(Member::node(1)), processes[1], "a second up must not restart running daemons");
 
     cluster.down(Leave::Nothing);
     assert!(!processes.iter().any(|process| process.is_alive()));
@@ -117,7 +117,7 @@ async fn members_are_on_one_wire_and_nodes_have_their_own_run() {
     let seen_by =
         |member| namespaces::inside(layout, member, || Ok(Path::new("/run/mark").exists())).unwrap();
     assert!(seen_by(node) && !seen_by(Member::node(2)) && !seen_by(scheduler));
-    // The agent may die; what it had in /run is still there for the next one.
+    // A node's /run survives an agent restart.
     process::kill(&[cluster.process(node)]).unwrap();
     assert!(start_member(layout, node, &cluster.programs).unwrap().is_some());
     assert!(start_member(layout, node, &cluster.programs).unwrap().is_none());
@@ -171,7 +171,7 @@ async fn what_was_lost_track_of_goes_too() {
 async fn a_half_made_cluster_goes_too() {
     let cluster = Cluster::up().await;
     cluster.down(Leave::Nothing);
-    // As far as a crash might have come: a record, a namespace, and a pin that was never bound.
+    // Simulate a crash during `up`: a record, a namespace, and a pin file that was never mounted.
     fs::create_dir_all(cluster.layout().pins()).unwrap();
     cluster.record.store().unwrap();
     namespaces::ensure_netns(&cluster.layout().netns(Member::node(2))).unwrap();
@@ -179,7 +179,7 @@ async fn a_half_made_cluster_goes_too() {
     cluster.down(Leave::Nothing);
     assert_eq!(cluster.traces(), [""; 0]);
 
-    // Or the whole directory was deleted by hand, and only namespaces are left.
+    // Simulate a directory that was deleted by hand, leaving only namespaces.
     namespaces::ensure_netns(&cluster.layout().netns(Member::node(2))).unwrap();
     cluster.down(Leave::Nothing);
     assert_eq!(cluster.traces(), [""; 0]);
@@ -210,7 +210,8 @@ async fn two_at_once_do_not_meet() {
     assert_eq!(other.traces(), [""; 0]);
 }
 
-/// Nobody knows two directories that get the same names, so this test gives one cluster's names to another cluster.
+/// No two directories are known to yield the same names, so this test fakes a collision by reassigning the
+/// ownership marker.
 #[tokio::test]
 async fn what_another_directory_made_is_refused_and_spared() {
     let cluster = Cluster::up().await;
@@ -261,7 +262,8 @@ async fn a_copied_directory_has_nothing_of_the_first() {
 async fn a_directory_that_was_moved_takes_its_cluster_along() {
     let mut cluster = Cluster::up().await;
     let process = cluster.process(Member::scheduler(1));
-    // These are in none of the cluster's namespaces, so only their records lead to them.
+    // The helper processes are outside the cluster's namespaces, so they can be found only through their
+    // records.
     let outside = super::outside::OUTSIDE_DIRS
         .map(|dir| Process::load(&cluster.layout().dir.join(dir).join("process.json")));
     let moved = cluster.dir.path().join("moved");

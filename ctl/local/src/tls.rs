@@ -1,5 +1,5 @@
-//! Makes the certificates of a local cluster: one for each scheduler and node, and one for the admin. The cluster has a
-//! certificate authority of its own. Certificates that exist are kept.
+//! Issues the certificates of a local cluster from its own CA: one for each scheduler and node, and one for
+//! the admin. Existing certificates are kept.
 
 use anyhow::Result;
 use dray_proto::authority::{Authority, Holder};
@@ -7,7 +7,7 @@ use dray_proto::tls::Peer;
 
 use super::layout::{Layout, Member, Role};
 
-/// Makes the authority and all certificates that are missing.
+/// Creates the CA and any missing certificates.
 pub(crate) fn ensure_certificates(layout: &Layout) -> Result<()> {
     let authority = Authority::ensure(&layout.dir.join("ca"))?;
     for member in layout.members().into_iter().filter(|member| member.has_process()) {

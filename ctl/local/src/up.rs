@@ -1,7 +1,7 @@
-//! Starts a local cluster: its certificates, configuration, namespaces and processes.
+//! Starts a local cluster: creates its certificates, configuration and namespaces, and starts its daemons.
 //!
-//! Each step makes only what is missing. So the same command starts a new cluster, starts a stopped one with its data,
-//! adds nodes, and finishes what an interrupted command has begun.
+//! Every step is idempotent, so the same command creates a cluster, restarts a stopped one with its data,
+//! adds nodes, or resumes an interrupted `up`.
 
 use crate::binaries::Programs;
 use std::ffi::OsStr;
@@ -19,50 +19,51 @@ use super::process::{self, Daemon, Process};
 use super::state::{self, Record};
 use super::{cgroup, namespaces, outside, owner, tls};
 
-/// The size of a new cluster, and what each of its nodes offers, if the user chooses nothing else.
+/// Default size and per-node capacity of a new cluster.
 const SCHEDULERS: u8 = 3;
 const NODES: u8 = 3;
 const CPU: &str = "2000m";
 const MEMORY: &str = "4Gi";
 
-/// What the user wishes for a cluster. If a field is `None`, an existing cluster keeps its value, and a new one gets the
-/// default.
+/// Options for starting a local cluster. For a field that is `None`, an existing cluster keeps its value and
+/// a new one uses the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wish {
-    /// How many schedulers the cluster shall have.
+    /// Number of schedulers.
     pub schedulers: Option<u8>,
-    /// How many nodes the cluster shall have.
+    /// Number of nodes.
     pub nodes: Option<u8>,
-    /// How many hollow nodes the cluster shall have as well. A hollow node has a session with a scheduler, but runs nothing.
+    /// Number of additional hollow nodes. A hollow node holds a session with a scheduler but runs no
+    /// containers.
     pub hollow: Option<u32>,
-    /// Keys and values for the section `timing` of the schedulers' configuration.
+    /// Entries for the `timing` section of the scheduler configuration.
     pub timing: Option<Vec<(String, u64)>>,
-    /// The labels of nodes: the number of a node, a key and a value.
+    /// Node labels, as node number, key and value.
     pub labels: Option<Vec<(u8, String, String)>>,
-    /// How much processor time each node offers.
+    /// CPU capacity of each node.
     pub cpu: Option<String>,
-    /// How much memory each node offers.
+    /// Memory capacity of each node.
     pub memory: Option<String>,
-    /// Whether the cluster is isolated from the machine's own network.
+    /// Whether the cluster is isolated from the host's network.
     pub isolated: Option<bool>,
 }
 
-/// Decides how the cluster in a directory shall be: from its record, if there is one, and the user's wishes.
+/// Computes the desired cluster record from the existing record, if any, and the user's options.
 pub(crate) fn plan_cluster(dir: &Path, existing: Option<Record>, wish: &Wish) -> Result<Record> {
     let Some(mut record) = existing else { return new_cluster(dir, wish) };
     let Layout { schedulers, nodes, .. } = record.layout;
     let wanted = (wish.schedulers.unwrap_or(schedulers), wish.nodes.unwrap_or(nodes));
     if wanted.0 != schedulers || wanted.1 < nodes {
         bail!(
-            "the cluster in {} has {schedulers} schedulers and {nodes} nodes, and can only be given more nodes; \
-             remove it first with `clusterctl local down`",
+            "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, and only adding nodes is supported; \
+            remove it first with `clusterctl local down`",
             dir.display(),
         );
     }
     if wish.timing.as_ref().is_some_and(|timing| *timing != record.choices.timing) {
         bail!(
-            "the timing of the cluster in {} can't be changed while it has tasks: two schedulers that count differently could have a \
-             task run twice; remove the cluster first with `clusterctl local down`",
+            "cannot change the timing of the existing cluster in {}: schedulers with different timing could run a \
+            task twice; remove the cluster first with `clusterctl local down`",
             dir.display(),
         );
     }
@@ -98,7 +99,8 @@ fn choose(choices: &mut Choices, wish: &Wish) {
     choices.memory = memory.unwrap_or_else(|| std::mem::take(&mut choices.memory));
 }
 
-/// Makes what is missing of a cluster, and starts all processes that don't run. `say` gets a text about each step.
+/// Creates the cluster's missing resources and starts the daemons that aren't running. Calls `say` with a
+/// description of each step.
 pub(crate) async fn bring_up(
     record: &Record,
     programs: &Programs,
@@ -106,11 +108,11 @@ pub(crate) async fn bring_up(
 ) -> Result<()> {
     let layout = &record.layout;
     owner::claim(layout)?;
-    // This comes before anything is made, so that `down` finds everything if the next steps fail.
+    // Persist the record before creating anything, so that `down` finds everything if a later step fails.
     record.store()?;
-    say("making certificates and configuration".to_owned());
+    say("generating certificates and configuration".to_owned());
     make_files(record)?;
-    say("making network namespaces and the wire between them".to_owned());
+    say("creating network namespaces and the underlay network".to_owned());
     make_network(layout).await?;
     let joined = if record.choices.is_isolated { Ok(()) } else { outside::join(layout, programs).await };
     for member in layout.members() {
@@ -119,19 +121,19 @@ pub(crate) async fn bring_up(
         }
     }
     if let Err(error) = joined {
-        say(format!("the cluster's tasks reach nothing outside of it: {error:#}"));
+        say(format!("tasks will have no external network access: {error:#}"));
     }
     Ok(())
 }
 
-/// Starts the process of a member. Returns `None` if it already runs, or if the member has no process.
+/// Starts a member's daemon. Returns `None` if it is already running or the member has no daemon.
 pub(crate) fn start_member(layout: &Layout, member: Member, programs: &Programs) -> Result<Option<Process>> {
     let Some(program) = programs.of(member.role) else { return Ok(None) };
-    // Only a cluster with hollow nodes has a process on the client's machine.
+    // The client member has a daemon, and so a config file, only if the cluster has hollow nodes.
     if Process::of(layout, member).is_some() || !layout.config(member).exists() {
         return Ok(None);
     }
-    ensure!(program.exists(), "{} is missing: build it, or install it beside clusterctl", program.display());
+    ensure!(program.exists(), "{} not found; build it, or install it next to clusterctl", program.display());
     let (config, log) = (layout.config(member), layout.log(member));
     let arguments = [OsStr::new("--config"), config.as_os_str()];
     let daemon = Daemon { program, arguments: &arguments, log: &log };
@@ -140,11 +142,11 @@ pub(crate) fn start_member(layout: &Layout, member: Member, programs: &Programs)
     Ok(Some(process))
 }
 
-/// Makes the directory of a cluster, which only root can read, and takes the right to change the cluster.
+/// Creates the cluster's directory, readable only by root, and locks the cluster.
 pub(crate) fn open_dir(dir: &Path) -> Result<state::Lock> {
     ensure!(
         !dir.starts_with("/run"),
-        "choose a directory outside of /run, not {}: each node has a /run of its own",
+        "invalid directory {}: must be outside of /run, because each node mounts its own /run",
         dir.display()
     );
     make_dir(dir)?;
@@ -158,7 +160,7 @@ fn make_files(record: &Record) -> Result<()> {
         let Some(text) = config::config(layout, member, &record.choices) else { continue };
         make_dir(&layout.data_dir(member))?;
         let file = layout.config(member);
-        fs::write(&file, text).with_context(|| format!("write {}", file.display()))?;
+        fs::write(&file, text).with_context(|| format!("failed to write {}", file.display()))?;
     }
     tls::ensure_certificates(layout)
 }
@@ -178,7 +180,7 @@ async fn make_network(layout: &Layout) -> Result<()> {
 
 fn make_dir(dir: &Path) -> Result<()> {
     let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(dir).with_context(|| format!("make {}", dir.display()))
+    builder.recursive(true).mode(0o700).create(dir).with_context(|| format!("failed to create {}", dir.display()))
 }
 
 #[cfg(test)]

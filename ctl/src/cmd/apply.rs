@@ -1,7 +1,7 @@
 //! `apply` and `diff`: create and update workloads from manifests.
 //!
-//! `apply` reads all manifests and checks them, then lets a scheduler check them.
-//! It changes something only if all of them are right.
+//! `apply` validates all manifests, first locally and then on a scheduler. It changes nothing unless all of
+//! them are valid.
 
 pub(super) mod project;
 mod project_volumes;
@@ -26,26 +26,34 @@ use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Apply a manifest
   clusterctl apply -f redis.yaml
-  clusterctl apply -f manifests/ --wait --timeout 2m     apply all files of a directory
-  clusterctl apply -f redis.yaml --dry-run --diff        show what would change
-  cat *.yaml | clusterctl apply -f -                     read standard input
-  clusterctl apply -f compose.yaml --profile backup      run a Compose project (docs/compose.md)
 
-Images that the cluster lacks are pulled first. If one manifest is wrong, or an image can't be pulled,
-nothing is changed. `clusterctl explain` prints all fields of a manifest.";
+  # Apply all manifests in a directory and wait up to 2 minutes
+  clusterctl apply -f manifests/ --wait --timeout 2m
 
-/// The arguments of `apply`.
+  # Preview the changes
+  clusterctl apply -f redis.yaml --dry-run --diff
+
+  # Apply manifests from stdin
+  cat *.yaml | clusterctl apply -f -
+
+  # Deploy a Compose project (see docs/compose.md)
+  clusterctl apply -f compose.yaml --profile backup
+
+Missing images are pulled first. If any manifest is invalid or a pull fails, nothing is changed.
+Run `clusterctl explain` to see all manifest fields.";
+
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
+    /// Manifest, Compose file, or directory containing either (- for stdin)
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
     files: Vec<String>,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
-    /// Show the changes
+    /// Print a diff of the changes
     #[arg(long)]
     diff: bool,
     #[command(flatten)]
@@ -55,22 +63,22 @@ pub(crate) struct Args {
     output: Format,
     #[command(flatten)]
     compose: ComposeArgs,
-    /// Build the project's images even if the cluster has them
+    /// Rebuild the project's images even if they already exist in the cluster
     #[arg(long, help_heading = "Compose files")]
     build: bool,
 }
 
 impl Args {
-    /// The arguments of `apply -f PATH`.
+    /// Returns the arguments equivalent to `apply -f PATH`.
     pub(super) fn of_file(path: &std::path::Path) -> Args {
         Args { files: vec![path.display().to_string()], wait: WaitFlags::NO_WAIT, ..Args::default() }
     }
 }
 
-/// The arguments of `diff`.
+/// The manifest arguments of `clusterctl diff -f`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiffArgs {
-    /// A manifest or Compose file, a directory with manifests or a Compose file, or - for standard input
+    /// Manifest, Compose file, or directory containing either (- for stdin)
     #[arg(short = 'f', long = "filename", required = true, value_name = "FILE")]
     files: Vec<String>,
     #[command(flatten)]
@@ -87,13 +95,13 @@ impl Args {
     }
 }
 
-/// Runs `apply`.
+/// Runs `clusterctl apply`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mut manifests = manifest::load(&args.files, &args.compose)?;
     let client = Client::new(connection)?;
     project::prepare(&client, &mut manifests, args.building(), out).await?;
     let Manifests { workloads: documents, secrets, project } = &manifests;
-    // The images come first, because the check looks into them.
+    // Pull first: validation inspects the images.
     if !args.dry_run {
         pull(&client, documents, out).await?;
     }
@@ -102,7 +110,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         None => Vec::new(),
     };
     let mut responses = Vec::new();
-    // One document alone is checked and applied by the same request.
+    // A single document is validated and applied in one request.
     if args.dry_run || documents.len() + secrets.len() > 1 || !handovers.is_empty() {
         responses = check(&client, documents, secrets).await?;
     }
@@ -127,7 +135,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `diff`.
+/// Runs `clusterctl diff -f`. Exits with 0 if nothing would change, 1 if something would, and 2 on error.
 pub(crate) async fn diff(
     args: &DiffArgs,
     connection: &Connection,
@@ -149,7 +157,7 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> any
     let client = Client::new(connection)?;
     project::prepare(&client, &mut manifests, Building::Nothing, out).await?;
     let Manifests { workloads: mut documents, secrets, .. } = manifests;
-    // Also a manifest that is out of date can be compared.
+    // Clear the etag so that a stale manifest can still be diffed.
     documents.iter_mut().for_each(|document| document.status = Status::default());
     let responses = check(&client, &documents, &secrets).await?;
     let mut differs = false;
@@ -166,7 +174,7 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Out) -> any
     Ok(differs || responses.iter().any(|response| response.change() != wire::Change::Unchanged))
 }
 
-/// Lets a scheduler check every document. The error has all problems.
+/// Validates every document on a scheduler. The error lists the problems of all workloads.
 async fn check(
     client: &Client,
     documents: &[Document],
@@ -194,7 +202,7 @@ async fn check(
     if found.is_empty() { Ok(responses) } else { Err(Problems(found).into()) }
 }
 
-/// Has the cluster pull the images of all containers, before anything is applied.
+/// Pulls the image of every container into the cluster, according to its pull policy.
 async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow::Result<()> {
     let mut done = Vec::new();
     for document in documents {
@@ -219,14 +227,15 @@ async fn pull(client: &Client, documents: &[Document], out: &mut Out) -> anyhow:
     Ok(())
 }
 
-/// Stores the secrets and configurations. They come before the workloads that use them.
+/// Stores the secrets and configs, which must exist before the workloads that use them.
 async fn store(
     args: &Args,
     client: &Client,
     Manifests { workloads, secrets, project }: &Manifests,
     out: &mut Out,
 ) -> anyhow::Result<Vec<Object>> {
-    // Each workload gets one revision, when its turn comes. A dry run stores nothing, so the secret must say who would follow.
+    // Defer updating these workloads, so that each gets only one new revision, when it is applied. A dry run
+    // applies nothing, so there the secret's response must list the workloads that would be updated.
     let applied = workloads.iter().filter(|_| !args.dry_run);
     let deferred: Vec<_> = applied.map(|document| document.manifest.metadata.name.clone()).collect();
     let mut stored = Vec::new();
@@ -245,7 +254,7 @@ async fn store(
     Ok(stored)
 }
 
-/// Applies the documents one after the other, and prints each result at once.
+/// Applies the documents in order, printing each result immediately.
 async fn apply(
     args: &Args,
     client: &Client,
@@ -286,8 +295,8 @@ async fn send(client: &Client, request: ApplyWorkloadRequest) -> Result<ApplyWor
     client.call(async |channel| WorkloadsClient::new(channel).apply(request.clone()).await).await
 }
 
-/// Turns a refusal into problems with the document's fields. Returns `None` if the
-/// refusal isn't about the document.
+/// Converts a rejected request into problems with the document's fields. Returns `None` if the error isn't
+/// caused by the document.
 fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
     let CallError::Refused(Refusal(status)) = error else { return None };
     let details = details(status);
@@ -297,8 +306,8 @@ fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
     }
     if details.reason == "EtagMismatch" {
         let problem = format!(
-            "workload/{} has changed since this was read (at revision {}); `clusterctl diff` shows the difference, and \
-             without `status` the manifest is applied all the same",
+            "workload/{} has been modified since this manifest was read (at revision {}); run `clusterctl diff` to \
+             see the changes, or remove `status` to apply it anyway",
             document.manifest.metadata.name, document.status.revision
         );
         return Some(vec![document.problem("status.etag", &problem)]);
@@ -312,14 +321,14 @@ fn problems(document: &Document, error: &CallError) -> Option<Vec<Problem>> {
     Some(vec![document.problem(field, status.message())])
 }
 
-/// Whether a refusal with this code is about the document, not about the cluster.
+/// Whether this status code indicates a problem with the document rather than with the cluster.
 fn is_about_the_document(code: Code) -> bool {
     matches!(code, Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound | Code::Aborted)
 }
 
 fn explained(document: &Document, error: CallError) -> anyhow::Error {
     match problems(document, &error) {
-        // `Problems` would say that nothing was changed, but the documents before this one are applied.
+        // `Problems` would claim that nothing was changed, but earlier documents are already applied.
         Some(problems) => {
             anyhow::Error::msg(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
         }

@@ -1,4 +1,4 @@
-//! `attach`: connects this terminal to the first process of a container, and follows the task when it moves.
+//! `attach`: connects the local terminal to a container's main process, and reattaches after a migration.
 
 mod keys;
 
@@ -19,56 +19,61 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Streaming};
 
-/// How long `attach` tries to reach the container again after a move or a lost connection.
+/// How long `attach` tries to reattach after a migration or a lost connection.
 const REATTACH_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time between two such attempts.
+/// Delay between reattach attempts.
 const REATTACH_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the connection stays after the detach keys, so that the input before them arrives.
+/// How long the connection stays open after the detach sequence, so that earlier input is delivered.
 const DETACH_DELAY: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
 Examples:
+  # Start a shell and attach to it (Ctrl-P Ctrl-Q detaches and leaves it running)
   clusterctl run -dit --name box busybox:1 sh
-  clusterctl attach box-0                           Ctrl-P Ctrl-Q detaches; the container runs on
+  clusterctl attach box-0
+
+  # Use a different detach sequence
   clusterctl attach box-0 --detach-keys ctrl-x,x
-  clusterctl attach --no-stdin redis-0              only watch
 
-A container takes input if its manifest says `stdin: true`, and has a terminal with `tty: true`.
-With both, Ctrl-C goes to the container. Otherwise Ctrl-C detaches. The container's input stays open
-when yours ends. If the container ends, clusterctl exits with its exit code.";
+  # Attach to the output only
+  clusterctl attach --no-stdin redis-0
 
-/// The arguments of `attach`.
+A container accepts input if its manifest sets `stdin: true`, and has a TTY with `tty: true`. With
+both set, Ctrl-C is sent to the container; otherwise Ctrl-C detaches. The container's stdin stays
+open after local stdin is closed. If the container exits, clusterctl exits with the same code.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     named: Named,
-    /// Send no input to the container
+    /// Do not attach stdin
     #[arg(long)]
     no_stdin: bool,
-    /// The keys that detach from a container with a terminal
+    /// Key sequence for detaching from a container with a TTY
     #[arg(long, value_name = "KEYS", env = "DRAY_DETACH_KEYS", default_value = "ctrl-p,ctrl-q")]
     detach_keys: DetachKeys,
 }
 
-/// One connection to the container.
+/// An open attach stream to a container.
 struct Session {
     requests: mpsc::Sender<AttachRequest>,
     output: Streaming<AttachResponse>,
     attached: Attached,
 }
 
-/// Runs `attach`.
+/// Runs `clusterctl attach`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let wanted = args.named.reference()?;
     let session = Session::open(client, &wanted).await?;
     let sends = session.attached.stdin && !args.no_stdin;
     let is_raw = sends && session.attached.tty && std::io::stdin().is_terminal();
     let (mut terminated, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-    // From here on every way out drops `_raw`, which restores the terminal. Until then a line needs a carriage return.
-    let _raw = is_raw.then(Raw::enter).transpose().context("put the terminal into raw mode")?;
+    // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need an
+    // explicit carriage return.
+    let _raw = is_raw.then(Raw::enter).transpose().context("failed to put the terminal into raw mode")?;
     let keys = is_raw.then(|| args.detach_keys.clone());
-    let no_input = if sends || args.no_stdin { "" } else { " It takes no input without `stdin: true`." };
+    let no_input = if sends || args.no_stdin { "" } else { " Input is disabled: the container does not set `stdin: true`." };
     let how = keys.as_ref().map_or("ctrl-c", |keys| &keys.text);
     out.note(format_args!("Attached to {}; detach with {how}.{no_input}\r", wanted.task));
     let ((typing, typed), (detach, detached)) = (mpsc::channel(16), oneshot::channel());
@@ -80,13 +85,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         code = follow(session, (client, &wanted), typed, out) => Ok(ExitCode::from(code?)),
         signal = stopped(&mut terminated, &mut hung_up) => Ok(ExitCode::from(128 + signal)),
         Ok(()) = detached => {
-            out.note(format_args!("\r\nDetached; {} runs on.\r", wanted.task));
+            out.note(format_args!("\r\nDetached; {} is still running.\r", wanted.task));
             Ok(ExitCode::SUCCESS)
         }
     }
 }
 
-/// Passes input and output on until the container ends, on whichever node. Returns the container's exit code.
+/// Relays input and output, across migrations, until the container exits. Returns the container's exit code.
 async fn follow(
     mut session: Session,
     (client, wanted): (&Client, &ContainerRef),
@@ -95,17 +100,17 @@ async fn follow(
 ) -> anyhow::Result<u8> {
     loop {
         let code = tokio::select! {
-            // Input that is on its way when the connection breaks is lost. The user is told so.
+            // Input in flight is lost when the connection breaks. The note below warns the user.
             code = show(&mut session.output, out) => code?,
             Err(error) = send(&session.requests, &mut typed) => return Err(error.into()),
         };
         if let Some(code) = code {
             return Ok(code);
         }
-        session = Session::reopen(client, wanted).await.context("attach again")?;
+        session = Session::reopen(client, wanted).await.context("failed to reattach")?;
         out.note(
-            "\r\n[Attached again after a move or a lost connection. Keys of that moment may be lost; \
-             `clusterctl logs` has all output.]\r",
+            "\r\n[Reattached after a migration or a lost connection. Recent input may have been lost; \
+             run `clusterctl logs` for the full output.]\r",
         );
     }
 }
@@ -117,7 +122,7 @@ impl Session {
         let (requests, mut output) = open_streams(client, first, call).await?;
         match next(&mut output).await?.and_then(|first| first.message) {
             Some(Output::Attached(attached)) => Ok(Session { requests, output, attached }),
-            _ => anyhow::bail!("the connection was lost"),
+            _ => anyhow::bail!("lost the connection to the container"),
         }
     }
 
@@ -132,7 +137,7 @@ impl Session {
     }
 }
 
-/// Prints output. Returns the container's exit code, or `None` if the connection has ended before the container.
+/// Prints the container's output. Returns its exit code, or `None` if the connection closed before it exited.
 async fn show(output: &mut Streaming<AttachResponse>, out: &mut Out) -> anyhow::Result<Option<u8>> {
     loop {
         let message = match next(output).await {
@@ -143,14 +148,14 @@ async fn show(output: &mut Streaming<AttachResponse>, out: &mut Out) -> anyhow::
         match message {
             Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,
             Some(Output::Stderr(bytes)) => out.error_bytes(&bytes)?,
-            Some(Output::Gap(_)) => out.note("\r\n[Output came too fast, and some is left out here.]\r"),
+            Some(Output::Gap(_)) => out.note("\r\n[Some output was dropped because it arrived too fast.]\r"),
             Some(Output::ExitCode(code)) => return Ok(Some(u8::try_from(code).unwrap_or(u8::MAX))),
             Some(Output::Attached(_)) | None => {}
         }
     }
 }
 
-/// Sends the terminal's size and what is typed, until the connection ends.
+/// Sends input and terminal resizes to the container until the connection closes.
 async fn send(
     requests: &mpsc::Sender<AttachRequest>,
     typed: &mut mpsc::Receiver<Vec<u8>>,
@@ -159,7 +164,7 @@ async fn send(
     let mut message = size().map(Input::Resize);
     while requests.send(AttachRequest { message }).await.is_ok() {
         message = tokio::select! {
-            // What hasn't been received stays in its queue.
+            // Cancel-safe: unreceived input and signals stay queued.
             Some(bytes) = typed.recv() => Some(Input::Stdin(bytes.into())),
             _ = resized.recv() => size().map(Input::Resize),
         };
@@ -167,7 +172,7 @@ async fn send(
     Ok(())
 }
 
-/// Reads standard input until it ends or the user detaches. This has its own thread, because a read of a terminal can't be
+/// Reads stdin until EOF or the detach sequence. Runs on its own thread, because a terminal read can't be
 /// cancelled.
 fn read_stdin(typing: &mpsc::Sender<Vec<u8>>, mut keys: Option<DetachKeys>, detach: oneshot::Sender<()>) {
     let mut buffer = vec![0; 32 << 10];
@@ -180,7 +185,7 @@ fn read_stdin(typing: &mpsc::Sender<Vec<u8>>, mut keys: Option<DetachKeys>, deta
         }
         if detaches {
             std::thread::sleep(DETACH_DELAY);
-            // The container may have ended meanwhile.
+            // The container may have exited in the meantime.
             let _ = detach.send(());
             return;
         }

@@ -1,4 +1,4 @@
-//! `balancer`: shows and changes how the cluster balances load.
+//! `balancer`: shows and changes the cluster's load balancing settings.
 
 use super::request_id;
 use crate::client::Client;
@@ -12,26 +12,34 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl balancer                             show the settings
-  clusterctl balancer --mode suggest              only say what would migrate, in events
-  clusterctl balancer --eagerness 4               migrate for half the gain
+  # Show the current settings
+  clusterctl balancer
+
+  # Report recommended migrations as events without starting them
+  clusterctl balancer --mode suggest
+
+  # Halve the benefit required for a migration
+  clusterctl balancer --eagerness 4
+
+  # Set or clear the quiet hours
   clusterctl balancer --quiet-hours '09:00-17:00 Europe/Berlin'
   clusterctl balancer --quiet-hours none
 
-`clusterctl rebalance --dry-run` shows what the balancer would do now, and `clusterctl why` its reasons.
-A workload opts out with `migration: {automatic: false}`.";
+Run `clusterctl rebalance --dry-run` to preview the balancer's plan, and `clusterctl why` for its
+reasons. To exclude a workload, set `migration: {automatic: false}` in its manifest.";
 
-/// The arguments of `balancer`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Whether tasks migrate by themselves
+    /// Automatic migration mode
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// 1 to 5, usually 3. Each step up halves the gain that a migration must bring
+    /// How readily tasks are migrated, from 1 to 5 (initially 3). Each step up halves the benefit required
+    /// for a migration
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=5))]
     eagerness: Option<u32>,
-    /// A daily period in which CPU load and spread cause no migrations, in UTC unless a time zone follows; or `none`
+    /// Daily window in which CPU load and spread trigger no migrations (UTC unless followed by a time zone),
+    /// or `none`
     #[arg(long, value_name = "FROM-TO")]
     quiet_hours: Option<String>,
     /// Output format
@@ -41,17 +49,17 @@ pub(crate) struct Args {
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum Mode {
-    /// Tasks migrate to relieve contention and to keep placement rules true
+    /// Migrate tasks to relieve contention and enforce placement constraints
     Auto,
-    /// Events say which migrations would help
+    /// Only report recommended migrations as events
     Suggest,
-    /// Only drains, `migrate` and `rebalance` move tasks
+    /// Migrate tasks only on `drain`, `migrate` and `rebalance`
     Off,
-    /// As auto, and tasks gather on as few nodes as carry them
+    /// Like auto, but also pack tasks onto as few nodes as possible
     Consolidate,
 }
 
-/// Runs `balancer`.
+/// Runs `clusterctl balancer`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mode = args.mode.map_or(BalancerMode::Unspecified, |mode| match mode {
         Mode::Auto => BalancerMode::Auto,

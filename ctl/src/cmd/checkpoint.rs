@@ -1,4 +1,4 @@
-//! `checkpoint`: saves running tasks to checkpoints, and restores them.
+//! `checkpoint`: creates, restores and manages checkpoints of tasks.
 
 mod create;
 mod file;
@@ -17,7 +17,6 @@ use dray_proto::v1::checkpoints_client::CheckpointsClient;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The arguments of `checkpoint`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -26,9 +25,14 @@ pub(crate) struct Args {
 
 const LIST_EXAMPLES: &str = "\
 Examples:
+  # List all checkpoints
   clusterctl checkpoint list
+
+  # Filter by label and show more columns
   clusterctl checkpoint list -l app=redis -o wide
-  clusterctl checkpoint list -w                 print each change";
+
+  # Watch for changes
+  clusterctl checkpoint list -w";
 
 const DESCRIBE_EXAMPLES: &str = "\
 Examples:
@@ -36,94 +40,99 @@ Examples:
 
 const RESTORE_EXAMPLES: &str = "\
 Examples:
-  clusterctl checkpoint restore redis-0-57                  put the task back into this state
-  clusterctl checkpoint restore redis-0-57 --wait           wait until the task runs again
-  clusterctl checkpoint restore redis-0-57 --as redis-copy  start a new workload in this state
+  # Restore a task to a checkpoint
+  clusterctl checkpoint restore redis-0-57
 
-Without --as, the task is stopped if it runs. Then it starts with the memory, files and volumes of
-the checkpoint, and keeps its IP address. With --as, the task stays as it is, and a new task with an
-IP address of its own starts from the checkpoint. Connections that were open are closed.";
+  # Restore a task and wait until it is running
+  clusterctl checkpoint restore redis-0-57 --wait
+
+  # Start a new workload from a checkpoint
+  clusterctl checkpoint restore redis-0-57 --as redis-copy
+
+Without --as, the task is stopped if it is running, then restored with the checkpoint's memory,
+files and volumes. It keeps its IP address. With --as, the original task is unaffected, and the new
+task gets its own IP address. Connections that were open in the checkpoint are closed.";
 
 const DELETE_EXAMPLES: &str = "\
 Examples:
   clusterctl checkpoint delete redis-0-57
   clusterctl checkpoint delete before after
 
-If other checkpoints build on one that you delete, its file is kept until the last of them is
-deleted. Deleting a checkpoint that is being taken cancels it.";
+If other checkpoints are based on a deleted one, its file is kept until they are all deleted.
+Deleting a checkpoint that is in progress cancels it.";
 
 const EXPORT_EXAMPLES: &str = "\
 Examples:
   clusterctl checkpoint export redis-0-57
   clusterctl checkpoint export redis-0-57 -o /backup/redis.ckpt
 
-The file needs no other checkpoint. It contains all of the task's memory, including secrets, so only
-its owner can read it.";
+The exported file is self-contained. It holds all of the task's memory, including secrets, so it is
+readable only by its owner.";
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:
   clusterctl checkpoint import redis-0-57.ckpt
   clusterctl checkpoint import /backup/redis.ckpt --name before-upgrade
 
-Only import files that you trust as you trust root. A checkpoint is the memory of processes, and CRIU
-makes these processes again with root's rights.";
+Only import files that you would trust with root access. A checkpoint contains process memory, and
+CRIU restores the processes with root privileges.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Take a checkpoint of a running task
+    /// Create a checkpoint from a running task
     Create(create::Args),
     /// List checkpoints
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
     List(get::Listing),
-    /// Show everything about checkpoints, with their recent events
+    /// Show details and recent events of checkpoints
     #[command(after_help = DESCRIBE_EXAMPLES)]
     Describe {
-        /// The checkpoints
+        /// Checkpoint names
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
-    /// Put a task back into the state of a checkpoint, or start a new workload from it
+    /// Restore a task from a checkpoint, or start a new workload from one
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore {
-        /// The checkpoint
+        /// Checkpoint name
         #[arg(value_name = "NAME")]
         name: String,
-        /// Start a new workload with this name, and leave the task as it is
+        /// Restore into a new workload with this name, leaving the original task unchanged
         #[arg(long = "as", value_name = "WORKLOAD", default_value = "", hide_default_value = true)]
         as_workload: String,
         #[command(flatten)]
         wait: WaitFlags,
-        /// Check everything, change nothing
+        /// Validate the request without making changes
         #[arg(long)]
         dry_run: bool,
     },
     /// Delete checkpoints
     #[command(after_help = DELETE_EXAMPLES, visible_alias = "rm")]
     Delete {
-        /// The checkpoints
+        /// Checkpoint names
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
-        /// Check everything, change nothing
+        /// Validate the request without making changes
         #[arg(long)]
         dry_run: bool,
     },
-    /// Write a checkpoint to a file
+    /// Export a checkpoint to a file
     #[command(after_help = EXPORT_EXAMPLES)]
     Export {
-        /// The checkpoint
+        /// Checkpoint name
         #[arg(value_name = "NAME")]
         name: String,
-        /// The file to write; NAME.ckpt if not given
+        /// File to write (default: NAME.ckpt)
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
     /// Import a checkpoint from a file
     #[command(after_help = IMPORT_EXAMPLES)]
     Import {
-        /// The file
+        /// Checkpoint file to import
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Name of the checkpoint; if not given, the name of the file without its ending
+        /// Checkpoint name (default: the file name without its extension)
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
         /// Output format
@@ -132,7 +141,7 @@ enum Command {
     },
 }
 
-/// Runs a command of `checkpoint`.
+/// Runs a `clusterctl checkpoint` subcommand.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create(args) => return create::run(args, client, out).await,
@@ -183,12 +192,12 @@ async fn restore(
     let call = async |channel| CheckpointsClient::new(channel).restore(request.clone()).await;
     let task = client.call(call).await?.id;
     let dry = dry_suffix(validate_only);
-    let how = if as_workload.is_empty() { "goes back to" } else { "begins from" };
+    let how = if as_workload.is_empty() { "restoring from" } else { "starting from" };
     out.line(format_args!("task/{task} {how} checkpoint/{}{dry}", request.name))?;
     Ok(task)
 }
 
-/// Prints one checkpoint in a format for programs.
+/// Prints a checkpoint in a machine-readable format.
 fn show(checkpoint: dray_proto::v1::Checkpoint, format: Format, out: &mut Out) -> anyhow::Result<()> {
     out.objects(&[Object::Checkpoint(checkpoint)], style(format), true)
 }

@@ -1,4 +1,4 @@
-//! `cluster`: shows the status of the cluster, founds a new one, and makes its certificates.
+//! `cluster`: shows cluster status, bootstraps or resumes a cluster, and issues certificates.
 
 mod certificate;
 
@@ -16,10 +16,9 @@ use dray_proto::v1::{BootstrapRequest, ResumeRequest, StatusRequest, StatusRespo
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long each scheduler may take to tell its status. It waits 1.5 s for the others.
+/// Timeout for each scheduler's status response. The scheduler itself waits up to 1.5 s for its peers.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The arguments of `cluster`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -31,55 +30,57 @@ Examples:
   clusterctl cluster status
   clusterctl cluster status -o json
 
-This works without a majority of the schedulers, too. The exit code is 1 if no scheduler leads,
-a scheduler can't be reached or isn't a member, the cluster is on hold, or a node is silent, lost
-or refused.";
+This command also works without a quorum. The exit code is 1 if there is no leader, a scheduler is
+unreachable or not a member, the cluster is on hold, or a node is silent, lost or refused.";
 
 const BOOTSTRAP_HELP: &str = "\
 Examples:
   clusterctl cluster bootstrap
 
-Run this once, after all schedulers have started for the first time. Until then they wait, because
-an empty data directory could also be a replaced disk. Repeating the command changes nothing.";
+Run this once, after all schedulers have started for the first time. They wait for it because an
+empty data directory could also mean a replaced disk. Running it again has no effect.";
 
 const RESUME_HELP: &str = "\
 Examples:
-  clusterctl cluster resume            say what would be lost
+  # Show what resuming would discard
+  clusterctl cluster resume
+
+  # Resume from the older data
   clusterctl cluster resume --force
 
-A cluster is on hold when its schedulers' data is older than what nodes have already seen. If newer
-data exists, put that back instead. See docs/recovery.md.";
+A cluster goes on hold when the schedulers' data is older than the state that nodes have already
+seen. If newer data exists, restore it instead of resuming. See docs/recovery.md.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the schedulers, and how many nodes and tasks are well
+    /// Show the status of the schedulers and a health summary of nodes and tasks
     #[command(after_help = EXAMPLES)]
     Status {
         /// Output format
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Found a new cluster on schedulers that have no data yet
+    /// Bootstrap a new cluster on schedulers that have no data yet
     #[command(after_help = BOOTSTRAP_HELP)]
     Bootstrap {
-        /// Found it even though nodes of another cluster call these schedulers
+        /// Bootstrap even if nodes from another cluster are connecting to these schedulers
         #[arg(long)]
         force: bool,
     },
-    /// End a hold: go on with the schedulers' older data, and undo what happened since
+    /// Resume a cluster that is on hold from the schedulers' older data, discarding later changes
     #[command(after_help = RESUME_HELP)]
     Resume {
-        /// Really do it: tasks that have started or migrated since are stopped
+        /// Confirm the resume. Tasks that started or migrated after the data was written are stopped
         #[arg(long)]
         force: bool,
     },
-    /// Make the certificate authority of a new cluster
+    /// Create the certificate authority for a new cluster
     Init(certificate::InitArgs),
-    /// Make the certificate of a scheduler, a node or a user
+    /// Issue a certificate for a scheduler, node or user
     Certificate(certificate::Args),
 }
 
-/// Runs a command of `cluster`.
+/// Runs a `clusterctl cluster` subcommand.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { output } => show(*output, &Client::new(connection)?, out).await,
@@ -107,8 +108,8 @@ async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
     let Some(hold) = status(client).await?.hold else { anyhow::bail!("the cluster is not on hold") };
     let nodes: Vec<String> = hold.nodes.into_keys().collect();
     anyhow::bail!(
-        "resuming makes all nodes follow the older log: on {}, tasks that have started or migrated since are stopped, and \
-         tasks restart where that log has them. Read docs/recovery.md, then repeat this with --force",
+        "resuming rolls all nodes back to the older Raft log: on {}, tasks that have since started or migrated will be \
+         stopped, and tasks will restart where that log places them. Read docs/recovery.md, then rerun with --force",
         nodes.join(", ")
     )
 }
@@ -116,21 +117,22 @@ async fn explain_resume(client: &Client) -> anyhow::Result<ExitCode> {
 async fn resume(client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let request = ResumeRequest { request_id: super::request_id() };
     let done = client.call(async |channel| ClusterClient::new(channel).resume(request.clone()).await).await?;
-    out.line(format!("the cluster goes on as generation {}", done.generation))?;
+    out.line(format!("cluster resumed as generation {}", done.generation))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks a scheduler for the status of all schedulers. This works without a leader.
+/// Queries one scheduler for the status of all schedulers. Works without a leader.
 pub(super) async fn status(client: &Client) -> Result<StatusResponse, CallError> {
     client.call(async |channel| ClusterClient::new(channel).status(StatusRequest {}).await).await
 }
 
-/// If no scheduler reaches a majority: the one that knows most.
+/// Returns a client for the most up-to-date scheduler if the cluster has no quorum, and `None` otherwise.
 pub(super) async fn without_majority(client: &Client) -> Option<Client> {
     best_informed(client).await.filter(|(_, status)| !has_majority(status)).map(|(client, _)| client)
 }
 
-/// Asks each scheduler, because one of them may be cut off from the others.
+/// Queries every scheduler, since some may be partitioned, and picks the best response: by leader, then
+/// quorum, then log index.
 async fn best_informed(client: &Client) -> Option<(Client, StatusResponse)> {
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let answers = client.call_each(STATUS_TIMEOUT, ask).await;

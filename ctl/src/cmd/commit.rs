@@ -1,4 +1,4 @@
-//! `commit`: makes an image of what a container has written.
+//! `commit`: creates an image from a container's filesystem changes.
 
 use super::{INTERRUPTED, pause, style};
 use crate::client::{Client, Patience};
@@ -14,26 +14,28 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Save a container's changes as tools:2
   clusterctl commit box-0 tools:2 -m 'with curl'
+
+  # Commit without pausing the task
   clusterctl commit web-0 web:debug --no-pause
 
-The new image is the container's image and what `clusterctl diff TASK` lists. It has nothing of the
-manifest: no variables, no command, no volumes, no secrets and no configurations. But if the program has
-itself written a secret to another file, that file is in the image.";
+The new image is the container's image plus the changes listed by `clusterctl diff TASK`. It
+includes nothing from the manifest: no environment variables, command, volumes, secrets or configs.
+However, a secret that the application has copied to another file does end up in the image.";
 
-/// The arguments of `commit`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     named: Named,
-    /// The name of the new image
+    /// Name of the new image
     #[arg(value_name = "NAME[:TAG]")]
     name: String,
-    /// A comment for the image's history
+    /// Commit message for the image history
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
-    /// Don't pause the task meanwhile. Files that it is writing may be incomplete in the image
+    /// Do not pause the task during the commit. Files being written may be incomplete in the image
     #[arg(long)]
     no_pause: bool,
     /// Output format
@@ -41,7 +43,7 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// Runs `commit`.
+/// Runs `clusterctl commit`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let task = args.named.reference()?.task;
     let found = object::get(client, Kind::Task, &task).await?;
@@ -55,7 +57,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         commit(args, client, out).await
     })
     .await;
-    // Also after an error or Ctrl-C.
+    // Unpause even after an error or Ctrl-C.
     let unpaused = if pauses {
         unless_interrupted(pause::set(client, &task, false, out)).await.map(drop)
     } else {
@@ -79,7 +81,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 async fn commit(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<Image> {
     let container = args.named.reference()?;
     let mut waiting = Waiting::new(out);
-    waiting.say(out, format!("task/{}: packing its files", container.task));
+    waiting.say(out, format!("task/{}: archiving changed files", container.task));
     let message = args.message.clone().unwrap_or_default();
     let request = CommitRequest { container: Some(container), reference: args.name.clone(), message };
     let call = async |channel| containers(channel).commit(request.clone()).await;

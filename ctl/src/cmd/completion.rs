@@ -22,7 +22,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The shell
+    /// Shell to generate the script for
     #[arg(value_parser = ["bash", "zsh", "fish", "elvish", "powershell"], required_unless_present = "man")]
     shell: Option<String>,
     /// Write man pages into this directory instead

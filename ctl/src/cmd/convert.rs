@@ -1,4 +1,4 @@
-//! `convert`: prints the manifests that `apply` makes of Compose files. It needs no cluster.
+//! `convert`: prints the manifests that `apply` would generate from Compose files. Needs no cluster.
 
 use crate::manifest::{self, ComposeArgs};
 use crate::output::Out;
@@ -8,19 +8,22 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl convert                                     the Compose file of this directory
+  # Convert the Compose file in the current directory
+  clusterctl convert
+
+  # Merge two Compose files and save the manifests
   clusterctl convert -f compose.yaml -f production.yaml --profile backup > shop.yaml
 
-`clusterctl apply` takes Compose files as they are. docs/compose.md says what becomes of each key.";
+`clusterctl apply` also accepts Compose files directly. See docs/compose.md for how each key is
+converted.";
 
-/// The arguments of `convert`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A Compose file, a directory that has one, or - for standard input; later files change earlier ones
+    /// Compose file, or directory containing one (- for stdin). Later files override earlier ones
     #[arg(short = 'f', long = "filename", default_value = ".", value_name = "FILE")]
     files: Vec<String>,
-    /// Print the Secrets, too, with their values
+    /// Also print secrets, including their values
     #[arg(long)]
     show_secrets: bool,
     /// Output format
@@ -30,11 +33,11 @@ pub(crate) struct Args {
     compose: ComposeArgs,
 }
 
-/// Runs `convert`.
+/// Runs `clusterctl convert`.
 pub(crate) fn run(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
     let project = manifest::load(&args.files, &args.compose)?.project;
     let project = project
-        .with_context(|| format!("{}: there is no Compose file, only manifests", args.files.join(", ")))?;
+        .with_context(|| format!("no Compose file found in {}, only manifests", args.files.join(", ")))?;
     let secrets = project.secrets.iter().filter(|_| args.show_secrets);
     let manifests: Vec<_> = secrets.chain(project.public_manifests()).collect();
     if args.output == "json" {
@@ -49,19 +52,19 @@ pub(crate) fn run(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Says what the printed manifests lack.
+/// Warns about the parts of the Compose project that the printed manifests omit.
 fn warn_of_losses(args: &Args, project: &Project, out: &mut Out) {
     project.notes.iter().for_each(|note| out.warning(note));
     for secret in project.secrets.iter().filter(|_| !args.show_secrets) {
-        out.warning(format_args!("secret/{} is printed only with --show-secrets", secret.name()));
+        out.warning(format_args!("secret/{} omitted; use --show-secrets to print it", secret.name()));
     }
     for build in &project.builds {
         out.warning(format_args!(
-            "{}: a manifest builds nothing; make {} with `clusterctl image build`",
+            "{}: manifests do not support `build`; build {} with `clusterctl image build`",
             build.place, build.image
         ));
     }
     if project.workloads.iter().any(|workload| !workload.needs.is_empty()) {
-        out.warning("manifests have no `depends_on`: their workloads start together");
+        out.warning("manifests do not support `depends_on` between workloads; all workloads will start at once");
     }
 }

@@ -1,4 +1,4 @@
-//! `cordon` and `uncordon`: choose whether new tasks may be placed on a node.
+//! `cordon` and `uncordon`: mark nodes as unschedulable or schedulable.
 
 use super::{dry_suffix, request_id};
 use crate::client::Client;
@@ -14,16 +14,15 @@ Examples:
   clusterctl cordon node-1
   clusterctl cordon node-1 node-2
 
-Tasks that run on the node stay there. `clusterctl drain` moves them away, too.";
+Tasks already on the node keep running there. Use `clusterctl drain` to migrate them as well.";
 
-/// The arguments of `cordon`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The nodes
+    /// Nodes to cordon
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
@@ -32,27 +31,26 @@ const UNCORDON_EXAMPLES: &str = "\
 Examples:
   clusterctl uncordon node-1
 
-`uncordon` also ends a drain. Tasks that were moved away don't come back by themselves:
-The balancer migrates tasks there when that relieves contention or improves spread.";
+Uncordoning a node also cancels its drain. Tasks that were migrated away do not automatically
+return, but the balancer migrates tasks to the node if that relieves contention or improves spread.";
 
-/// The arguments of `uncordon`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = UNCORDON_EXAMPLES)]
 pub(crate) struct UncordonArgs {
-    /// The nodes
+    /// Nodes to uncordon
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Makes a request about one node.
+/// Builds a cordon, uncordon or drain request for one node.
 pub(super) fn node_request(node: &str, validate_only: bool) -> Result<NodeRequest, Usage> {
     Ok(NodeRequest { name: bare(Kind::Node, node)?, request_id: request_id(), validate_only })
 }
 
-/// Runs `cordon`.
+/// Runs `clusterctl cordon`.
 pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
         let request = node_request(node, args.dry_run)?;
@@ -62,7 +60,7 @@ pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Out) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `uncordon`.
+/// Runs `clusterctl uncordon`.
 pub(crate) async fn uncordon(
     args: &UncordonArgs,
     client: &Client,

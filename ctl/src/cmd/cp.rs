@@ -1,5 +1,5 @@
-//! `cp`: copies files between this machine and a container. What comes from a container isn't trusted: `container_archive`
-//! unpacks it only at the place that the user has named.
+//! `cp`: copies files between the local filesystem and a container. Archives from a container are untrusted:
+//! `container_archive` unpacks them only at the destination that the user specified.
 
 use super::INTERRUPTED;
 use crate::client::Client;
@@ -25,36 +25,40 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::Streaming;
 
-/// How many bytes go into one message.
+/// Maximum number of archive bytes per gRPC message.
 const CHUNK_BYTES: usize = 256 << 10;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Copy a file from a task to the current directory
   clusterctl cp web-0:/etc/nginx/nginx.conf .
-  clusterctl cp site/. web-0:/srv/www             the contents of a directory
-  clusterctl cp web-0:/var/log - | tar t          - is a tar archive on standard output or input
 
-If the destination is a directory, the source is copied into it. Otherwise the destination is the new
-name. Write a local path with a colon as ./a:b. The image needs no tar. A paused task takes and gives
-files, and a task that has ended gives them.";
+  # Copy the contents of a local directory into a task
+  clusterctl cp site/. web-0:/srv/www
 
-/// The arguments of `cp`.
+  # Use - to stream a tar archive to stdout or from stdin
+  clusterctl cp web-0:/var/log - | tar t
+
+If the destination is a directory, the source is copied into it; otherwise the source is copied to
+that name. Prefix a local path that contains a colon with ./ (./a:b). The image does not need tar.
+Files can be copied to and from a paused task, and from a task that has exited.";
+
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// PATH, TASK:PATH or -
+    /// Local PATH, TASK:PATH, or - to read a tar archive from stdin
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// PATH, TASK:PATH or -
+    /// Local PATH, TASK:PATH, or - to write a tar archive to stdout
     #[arg(value_name = "DESTINATION")]
     destination: String,
-    /// The container, if the task has several
+    /// Container name, for multi-container tasks
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
-    /// Keep the owners of files. Without this they belong to you, or to the container's root
+    /// Preserve file ownership. By default, files are owned by you locally and by root in the container
     #[arg(short, long)]
     archive: bool,
-    /// If the source is a symbolic link, copy its target
+    /// Follow the source if it is a symbolic link
     #[arg(short = 'L', long)]
     follow_link: bool,
 }
@@ -62,16 +66,16 @@ pub(crate) struct Args {
 /// A path in a container.
 type Remote = (ContainerRef, String);
 
-/// Runs `cp`.
+/// Runs `clusterctl cp`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let warnings = match (args.remote(&args.source)?, args.remote(&args.destination)?) {
         (Some(from), None) => download(args.clone(), from, client, out).await,
         (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
-        _ => return Err(Usage("write exactly one of source and destination as TASK:PATH".into()).into()),
+        _ => return Err(Usage("exactly one of source and destination must be TASK:PATH".into()).into()),
     };
-    let Some(warnings) = warnings.with_context(|| format!("copy {} to {}", args.source, args.destination))?
+    let Some(warnings) = warnings.with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
     else {
-        out.note("Interrupted. Files that were complete stay at the destination.");
+        out.note("Interrupted. Files that were fully copied remain at the destination.");
         return Ok(ExitCode::from(INTERRUPTED));
     };
     warnings.iter().for_each(|warning| out.warning(printable(warning, "")));
@@ -79,16 +83,17 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 }
 
 impl Args {
-    /// Reads `TASK:PATH`. `None` for a path of this machine.
+    /// Parses `TASK:PATH`. Returns `None` for a local path.
     fn remote(&self, text: &str) -> Result<Option<Remote>, Usage> {
         match text.split_once(':').filter(|(task, _)| !task.is_empty() && !task.contains('/')) {
             None => Ok(None),
-            Some((task, "")) => Err(Usage(format!("write a path after the colon: {task}:/tmp"))),
+            Some((task, "")) => Err(Usage(format!("missing path after the colon (for example, {task}:/tmp)"))),
             Some((task, path)) => Ok(Some((reference(task, self.container.as_deref())?, path.to_owned()))),
         }
     }
 
-    /// Puts an archive from a container at the destination. Returns the files that were left out.
+    /// Unpacks an archive from a container at the destination, or writes it to stdout. Returns the skipped
+    /// files.
     fn store(&self, mut archive: impl Read, name: &str) -> io::Result<Vec<PathBuf>> {
         match self.destination.as_str() {
             "-" => io::copy(&mut archive, &mut io::stdout())
@@ -118,7 +123,7 @@ async fn download(
     out: &Out,
 ) -> anyhow::Result<Option<Vec<String>>> {
     if args.destination == "-" && io::stdout().is_terminal() {
-        return Err(Usage("the archive would go to the terminal; redirect it, or name a path".into()).into());
+        return Err(Usage("refusing to write a tar archive to a terminal; redirect the output or specify a path".into()).into());
     }
     let request = CopyOutRequest { container: Some(container), path, follow_link: args.follow_link };
     let mut answers =
@@ -127,18 +132,18 @@ async fn download(
     let archive = SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
     let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
     let received = unless_interrupted(receive(&mut answers, chunks, Receiving::new(out))).await;
-    // Also after an error or Ctrl-C: the thread removes its unfinished file.
+    // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
     let stored = storing.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
     warnings.extend(
         stored?
             .iter()
-            .map(|path| format!("{} is a device or a named pipe, and was left out", path.display())),
+            .map(|path| format!("skipped {}: devices and named pipes are not copied", path.display())),
     );
     Ok(Some(warnings))
 }
 
-/// Passes an archive on until it is complete, or until its reader has failed. Returns the node's warnings.
+/// Forwards archive chunks until the archive is complete or its reader fails. Returns the node's warnings.
 async fn receive(
     answers: &mut Streaming<CopyResponse>,
     chunks: mpsc::Sender<Bytes>,
@@ -173,7 +178,7 @@ async fn upload(
     let chunks = Chunks { requests: requests.clone(), progress: Receiving::new(out), total: 0 };
     let sending = async {
         match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks))).await? {
-            // If the node has hung up, its answer says why.
+            // If the node closed the stream, its response has the reason.
             Err(error) if !requests.is_closed() => Err(error.into()),
             _ => {
                 drop(requests);
@@ -183,15 +188,15 @@ async fn upload(
     };
     match tokio::try_join!(sending, hear(&mut answers))? {
         ((), Said::Done(done)) => Ok(done.warnings),
-        ((), Said::Chunk(_)) => anyhow::bail!("the node has sent an archive instead of an answer"),
+        ((), Said::Chunk(_)) => anyhow::bail!("unexpected archive data in the node's response"),
     }
 }
 
 async fn hear(answers: &mut Streaming<CopyResponse>) -> anyhow::Result<Said> {
-    next(answers).await?.and_then(|answer| answer.message).context("the connection was lost; copy again")
+    next(answers).await?.and_then(|answer| answer.message).context("connection lost; retry the copy")
 }
 
-/// Sends everything that is written to it to the container.
+/// A [`Write`] adapter that uploads its input to the container in chunks.
 struct Chunks {
     requests: mpsc::Sender<CopyInRequest>,
     progress: Receiving,

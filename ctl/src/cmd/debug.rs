@@ -1,11 +1,12 @@
-//! `debug bundle`: one archive with everything that somebody who helps needs, and with no value of `env:`.
+//! `debug bundle`: writes a support bundle, an archive of diagnostic data with `env:` values redacted.
 //!
 //! ```text
 //! cluster -> lists -> redact -> JSON, descriptions, logs ->\
-//!                                local cluster's daemons ---+-> archive under a temporary name -> its own name
+//!                                local cluster's daemons ---+-> temporary archive -> rename into place
 //! ```
 //!
-//! The command changes nothing in the cluster and sends nothing anywhere. If a part can't be collected, the archive says so.
+//! The command doesn't modify the cluster or upload anything. Parts that can't be collected are listed in the
+//! archive.
 
 mod archive;
 mod choose;
@@ -28,11 +29,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The exit codes after Ctrl-C and after SIGTERM, as shells have them.
+/// Exit codes after Ctrl-C and SIGTERM, by shell convention (128 + signal).
 const INTERRUPTED: u8 = 130;
 const TERMINATED: u8 = 143;
 
-/// The arguments of `debug`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -41,52 +41,58 @@ pub(crate) struct Args {
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl debug bundle                          write dray-debug-TIME.tar.gz, with the time in UTC
+  # Write dray-debug-TIME.tar.gz (TIME is in UTC)
+  clusterctl debug bundle
+
+  # Write to a specific file
   clusterctl debug bundle -o /tmp/case-17.tar.gz
-  clusterctl debug bundle --no-logs                leave out what containers have written
-  clusterctl debug bundle --timeout 3s             for a cluster that answers slowly or not at all
 
-The file contains the status of the cluster, all objects as JSON, descriptions of what has failed or
-isn't over, and the last 1000 lines of each task's log. For a `clusterctl local` cluster it also
-contains the logs of its schedulers and agents. errors.txt names what is missing, and why.
+  # Exclude task logs
+  clusterctl debug bundle --no-logs
 
-LOGS OF TASKS MAY CONTAIN YOUR USERS' DATA. Use --no-logs to leave them out, or read them before you
-pass the file on. Values of env: are replaced by <redacted>, also where they occur in logs. Secrets
-from other places are not recognised: arguments, files, and earlier values.
+  # Use a short timeout for a slow or unresponsive cluster
+  clusterctl debug bundle --timeout 3s
 
-Only you can read the file. clusterctl sends it nowhere, and never replaces another file.
-docs/install.md describes everything that is in the archive.
+The bundle contains the cluster status, all objects as JSON, descriptions of failed and unfinished
+objects, and the last 1000 log lines of each task. For a `clusterctl local` cluster, it also
+contains the scheduler and agent logs. errors.txt lists anything that could not be collected.
 
-Exit codes: 0 the file was written, even if something is missing in it; 1 nothing could be collected,
-or the file could not be written; 130 interrupted. After 1 and 130 there is no file.";
+WARNING: task logs may contain your users' data. Exclude them with --no-logs, or review them before
+sharing the bundle. Values of env: are replaced with <redacted>, including in logs. Secrets from
+other sources (arguments, files, previous values) are not detected.
+
+The file is readable only by you. clusterctl never uploads it or overwrites an existing file. See
+docs/install.md for the full contents.
+
+Exit codes: 0 bundle written, even if incomplete; 1 nothing could be collected, or writing failed;
+130 interrupted. No file is left after 1 or 130.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write an archive with information about the cluster and its tasks
+    /// Create a support bundle with diagnostic data about the cluster and its tasks
     #[command(after_help = EXAMPLES)]
     Bundle(BundleArgs),
 }
 
-/// The arguments of `debug bundle`.
 #[derive(Debug, clap::Args)]
 struct BundleArgs {
-    /// The file to write; dray-debug-TIME.tar.gz if not given
+    /// File to write (default: dray-debug-TIME.tar.gz)
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Leave out the logs of tasks, which may contain users' data
+    /// Exclude task logs, which may contain user data
     #[arg(long)]
     no_logs: bool,
 }
 
-/// Runs a command of `debug`.
+/// Runs a `clusterctl debug` subcommand.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> Result<ExitCode> {
     let Command::Bundle(args) = &args.command;
-    let mut terminated = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
+    let mut terminated = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
     // Dropping `bundle` removes the unfinished archive, which has a temporary name until it is complete.
     let code = tokio::select! {
-        // The signals come first, so that they are listened for before there is a file.
+        // Poll the signals first, so that their handlers are installed before the file is created.
         biased;
-        interrupted = tokio::signal::ctrl_c() => { interrupted.context("listen for Ctrl-C")?; INTERRUPTED }
+        interrupted = tokio::signal::ctrl_c() => { interrupted.context("failed to listen for Ctrl-C")?; INTERRUPTED }
         _ = terminated.recv() => TERMINATED,
         done = bundle(args, connection, out) => return done.map(|()| ExitCode::SUCCESS),
     };
@@ -102,27 +108,27 @@ async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Out) -> Re
     for missing in &collected.missing {
         out.warning(missing);
     }
-    ensure!(collected.found > 0, "nothing could be collected, so {} was not written", to.display());
+    ensure!(collected.found > 0, "failed to collect any data; {} was not written", to.display());
     let Collected { archive, parts, logs, .. } = collected;
     let size = archive.finish()?;
     out.line(format_args!("wrote {} ({}): {parts}", to.display(), bytes(size)))?;
     if logs {
         out.note(
-            "the file contains logs of tasks, which may contain your users' data (--no-logs leaves them out)",
+            "the bundle includes task logs, which may contain your users' data (use --no-logs to exclude them)",
         );
     }
     Ok(())
 }
 
-/// The default name of an archive: `dray-debug-20260131T235959Z.tar.gz`.
+/// Returns the default archive name, such as `dray-debug-20260131T235959Z.tar.gz`.
 fn default_name(now_ms: u64) -> String {
     let time = rfc3339(now_ms / 1000 * 1000).replace(".000", "").replace(['-', ':'], "");
     format!("dray-debug-{time}.tar.gz")
 }
 
-/// The directory that contains everything in the archive: the file's name without `.tar.gz`.
+/// Returns the archive's top-level directory: the file name without `.tar.gz`.
 fn top(to: &Path) -> Result<String> {
-    let Some(name) = to.file_name().and_then(OsStr::to_str) else { bail!("{} names no file", to.display()) };
+    let Some(name) = to.file_name().and_then(OsStr::to_str) else { bail!("invalid output file name: {}", to.display()) };
     let bare = [".tar.gz", ".tgz"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
     Ok(if bare.is_empty() { "dray-debug".to_owned() } else { bare.to_owned() })
 }

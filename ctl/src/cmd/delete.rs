@@ -1,4 +1,4 @@
-//! `delete`: deletes objects of any kind that users may delete.
+//! `delete`: deletes workloads and other user-deletable objects.
 
 use super::apply::project;
 use super::{dry_suffix, request_id};
@@ -17,54 +17,69 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tonic::Code;
 
-/// How long to wait between two checks whether an object still exists.
+/// Interval between checks whether a deleted object still exists.
 const PAUSE: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl delete redis                               delete a workload and its tasks; volumes are kept
-  clusterctl delete redis --volumes                     delete the data, too
-  clusterctl delete redis web --no-wait                 return before the tasks have ended
-  clusterctl delete -f redis.yaml --ignore-not-found    delete the workloads of a manifest
-  clusterctl delete -f compose.yaml --volumes           delete a Compose project with its data
-  clusterctl delete volume redis-0/data                 delete the data of a task that is gone
+  # Delete a workload and its tasks, keeping its volumes
+  clusterctl delete redis
+
+  # Delete a workload and its volumes
+  clusterctl delete redis --volumes
+
+  # Delete two workloads without waiting for their tasks to stop
+  clusterctl delete redis web --no-wait
+
+  # Delete the objects in a manifest
+  clusterctl delete -f redis.yaml --ignore-not-found
+
+  # Delete a Compose project and its volumes
+  clusterctl delete -f compose.yaml --volumes
+
+  # Delete the volume of a task that no longer exists
+  clusterctl delete volume redis-0/data
+
+  # Delete a checkpoint
   clusterctl delete checkpoint redis-0-7
-  clusterctl delete node node-3                         forget a machine that won't come back
 
-If one object can't be deleted, the others are deleted all the same, and the exit code is 1.
+  # Remove a decommissioned node
+  clusterctl delete node node-3
 
-Delete a node only if its machine is off and stays off: its tasks start on other nodes. If the
-machine comes back, it joins as a new node and removes what it still has.";
+If an object cannot be deleted, the others are still deleted and the exit code is 1.
 
-/// The arguments of `delete`.
+Delete a node only if its machine is permanently shut down: its tasks are restarted on other nodes.
+If the machine comes back, it joins as a new node and removes its leftover state.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workloads; or another kind of object, and names
+    /// Workload names, or an object kind followed by names
     #[arg(required_unless_present = "files", conflicts_with = "files", value_name = "[KIND] NAME")]
     target: Vec<String>,
-    /// Delete the workloads, secrets and configurations of these manifests or Compose files
+    /// Delete the workloads, secrets and configs defined in a manifest or Compose file
     #[arg(short = 'f', long = "filename", value_name = "FILE")]
     files: Vec<String>,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
-    /// Don't fail if something doesn't exist
+    /// Treat "not found" as a successful delete
     #[arg(long)]
     ignore_not_found: bool,
-    /// Delete a node even if it isn't lost yet, or if tasks wait for it. Its machine must be off
+    /// Delete a node even if it is not marked lost or tasks are waiting for it. The machine must be shut down
     #[arg(long)]
     force: bool,
-    /// Delete the workloads' volumes, too. Without this flag they are kept, and a workload of the same name finds them
+    /// Also delete the workloads' volumes. By default, they are kept and reused by a workload with the same
+    /// name
     #[arg(long)]
     volumes: bool,
     #[command(flatten)]
     compose: ComposeArgs,
 }
 
-/// Runs `delete`.
+/// Runs `clusterctl delete`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     let manifests =
         (!args.files.is_empty()).then(|| manifest::load(&args.files, &args.compose)).transpose()?;
@@ -79,12 +94,12 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
         dry_run: args.dry_run,
         force: args.force,
         volumes: args.volumes,
-        // A project may have been applied only in part.
+        // A Compose project may have been only partially applied.
         ignore_not_found: args.ignore_not_found || project.is_some(),
     };
     let (deleted, mut code) = all(&client, &target, how, out).await?;
     for SecretId { kind, name } in secrets {
-        // After a dry run the workloads still use their secrets, so the schedulers would refuse.
+        // In a dry run the workloads still use their secrets, so the schedulers would reject the deletion.
         if args.dry_run {
             out.line(format_args!(
                 "{kind}/{name} deleted, unless another workload uses it{}",
@@ -100,7 +115,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     }
     if lingers(deleted.kind) && !args.dry_run {
         if args.wait.is_enabled() {
-            within(&client, "deleting", out, async |out| until_gone(&client, &deleted, out).await).await?;
+            within(&client, "waiting for the deletion", out, async |out| until_gone(&client, &deleted, out).await).await?;
         }
         let done = if !args.wait.is_enabled() { "is being deleted" } else { "deleted" };
         for name in &deleted.names {
@@ -110,40 +125,41 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     Ok(code)
 }
 
-/// Whether an object is still there for a while after the schedulers have agreed to delete it.
+/// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the request.
 fn lingers(kind: Kind) -> bool {
     matches!(kind, Kind::Workload | Kind::Node)
 }
 
-/// Refuses `delete cp web` if there is a workload `cp`: the line may mean two workloads, or one checkpoint.
+/// Rejects `delete cp web` if a workload named `cp` exists: the command could mean two workloads or one
+/// checkpoint.
 async fn check_unambiguous(client: &Client, words: &[String]) -> anyhow::Result<()> {
     let [first, second, ..] = words else { return Ok(()) };
     let Ok(kind) = first.parse::<Kind>() else { return Ok(()) };
     match object::get(client, Kind::Workload, &first.to_ascii_lowercase()).await {
         Ok(_) => {
             let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.word());
-            Err(Usage(format!("{first:?} is both a workload and a kind of object; write {choices}")).into())
+            Err(Usage(format!("{first:?} is ambiguous: it is both a workload and an object kind; use {choices}")).into())
         }
         Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// How to delete objects.
+/// Options for deleting objects.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct How {
-    /// Check everything, change nothing.
+    /// Validate the request without deleting anything.
     pub(super) dry_run: bool,
-    /// Delete a node even if it isn't lost, or if tasks wait for it.
+    /// Delete a node even if it isn't lost or tasks are waiting for it.
     pub(super) force: bool,
-    /// Delete a workload's volumes, too.
+    /// Also delete a workload's volumes.
     pub(super) volumes: bool,
-    /// An object that doesn't exist is no error.
+    /// Treat a missing object as success.
     pub(super) ignore_not_found: bool,
 }
 
-/// Deletes objects, and returns those that were deleted. If one is refused, the error is printed and the others are
-/// deleted all the same. Nothing is printed of an object that [`lingers`].
+/// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and continues
+/// with the rest. The caller prints the result for kinds that are deleted asynchronously (see [`lingers`]).
 pub(super) async fn all(
     client: &Client,
     target: &Target,
@@ -154,7 +170,7 @@ pub(super) async fn all(
     let Some(delete) = kind.facts().delete else {
         let can = Kind::ALL.iter().filter(|kind| kind.facts().delete.is_some());
         let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
-        return Err(Usage(format!("a {} can't be deleted; these can: {can}", kind.word())).into());
+        return Err(Usage(format!("cannot delete objects of kind {}; supported kinds: {can}", kind.word())).into());
     };
     let (mut deleted, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for name in target.names.iter().cloned() {
@@ -168,17 +184,14 @@ pub(super) async fn all(
             }
             Err(error) if how.ignore_not_found && error.code() == Some(Code::NotFound) => {}
             Err(error @ CallError::Refused(_)) => code = out.failure(&error.into()),
-            // No scheduler answers, and the requests for the other objects would only wait as long again.
+            // No scheduler responded, so the remaining requests would time out too.
             Err(error @ CallError::NoAnswer { .. }) => return Err(error.into()),
         }
     }
     Ok((Target { kind, names: deleted }, code))
 }
 
-/// Deletes objects, and prints nothing.
-///
-/// # Errors
-/// The first one that is refused.
+/// Deletes objects without printing anything, stopping at the first error.
 pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Result<(), CallError> {
     let Some(delete) = target.kind.facts().delete else { return Ok(()) };
     for name in target.names.iter().cloned() {
@@ -194,7 +207,7 @@ pub(super) async fn quietly(client: &Client, target: &Target, how: How) -> Resul
     Ok(())
 }
 
-/// What to delete first, and the secrets of the manifests.
+/// Returns the objects to delete first, and the manifests' secrets and configs to delete afterwards.
 fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(Target, Vec<SecretId>)> {
     if let Some(documents) = manifests {
         let names =
@@ -203,28 +216,28 @@ fn targets(args: &Args, manifests: Option<&Manifests>) -> anyhow::Result<(Target
         return Ok((Target { kind: Kind::Workload, names }, secrets));
     }
     if args.compose != ComposeArgs::default() {
-        return Err(Usage("--project-name, --profile and --env-file need -f".into()).into());
+        return Err(Usage("--project-name, --profile and --env-file require -f".into()).into());
     }
     let target = Target::parse_of(Kind::Workload, &args.target)?;
     if args.force && target.kind != Kind::Node {
-        return Err(Usage("--force is for nodes".into()).into());
+        return Err(Usage("--force applies only to nodes".into()).into());
     }
     if args.volumes && target.kind != Kind::Workload {
-        return Err(Usage("--volumes is for workloads".into()).into());
+        return Err(Usage("--volumes applies only to workloads".into()).into());
     }
     Ok((target, Vec::new()))
 }
 
-/// Which lost node keeps a workload from being deleted.
+/// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost node.
 async fn held_up(client: &Client, kind: Kind, name: &str) -> anyhow::Result<String> {
     if kind == Kind::Node {
-        return Ok("; a node goes when its agent has ended and it is lost".into());
+        return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
     }
     let tasks = object::tasks_of(client, name).await?;
     let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
     let why = |Task { id, node, .. }| {
         format!(
-            "; {id} is on {node}, which is lost. If its machine stays off: `clusterctl delete node {node} --force`"
+            "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl delete node {node} --force`"
         )
     };
     Ok(lost.map(why).unwrap_or_default())
@@ -237,13 +250,13 @@ pub(super) async fn until_gone(client: &Client, target: &Target, out: &mut Out) 
             match object::get(client, target.kind, name).await {
                 Ok(Object::Workload(new)) if !new.deleting => break,
                 Ok(Object::Node(node)) if !node.deleting => {
-                    anyhow::bail!("node/{name} is in the cluster again")
+                    anyhow::bail!("node/{name} has rejoined the cluster")
                 }
                 Ok(_) => {
                     let why = held_up(client, target.kind, name).await?;
                     waiting.say(
                         out,
-                        format!("{}/{name}: waiting until all of it has ended{why}", target.kind.word()),
+                        format!("{}/{name}: waiting for termination{why}", target.kind.word()),
                     );
                 }
                 Err(error) if error.code() == Some(Code::NotFound) => break,

@@ -1,4 +1,4 @@
-//! `describe`: shows everything about an object, and the objects that are part of it.
+//! `describe`: shows the details of an object and its related objects.
 
 use super::top::usage::{measured, task_table};
 use crate::client::Client;
@@ -10,22 +10,30 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl describe task redis-0          why the task doesn't run, its address, its last exit
-  clusterctl describe workload redis        the workload's spec and its tasks
-  clusterctl describe node node-1           the node's resources, and the tasks that run on it
-  clusterctl describe migration m-3         the migration's phases and steps, with their times
-  clusterctl describe checkpoint redis-0-7  the checkpoint's task, its size and its nodes";
+  # Show a task's status, IP address and last exit, or why it is not running
+  clusterctl describe task redis-0
 
-/// The arguments of `describe`.
+  # Show a workload's spec and tasks
+  clusterctl describe workload redis
+
+  # Show a node's resources and tasks
+  clusterctl describe node node-1
+
+  # Show a migration's phases, steps and timings
+  clusterctl describe migration m-3
+
+  # Show a checkpoint's task, size and nodes
+  clusterctl describe checkpoint redis-0-7";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A kind and names: `task redis-0` or `task/redis-0`
+    /// Object kind and names, as `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND NAME")]
     target: Vec<String>,
 }
 
-/// Runs `describe`.
+/// Runs `clusterctl describe`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let target = Target::parse_named(&args.target)?;
     all(client, target.kind, &target.names, out).await?;
@@ -47,7 +55,7 @@ pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut
         {
             let passing = connections::summary(&passing);
             out.line(format_args!(
-                "Connections to and from the outside: {}",
+                "External connections: {}",
                 passing.unwrap_or_else(|| "none".into())
             ))?;
         }
@@ -55,9 +63,10 @@ pub(super) async fn all(client: &Client, kind: Kind, names: &[String], out: &mut
     Ok(())
 }
 
-/// What the tasks of an object use, and which requests would fit them. A description is useful without it.
+/// Renders the usage and recommended resource requests of an object's tasks. Best effort: returns `None` on
+/// error.
 async fn usage(client: &Client, object: &Object) -> Option<String> {
-    /// Only the busiest tasks are shown.
+    /// Maximum number of tasks shown, busiest first.
     const ROWS_MAX: usize = 20;
     let (kind, name) = (object.kind(), object.name());
     let (workload, node) = match object {
@@ -72,7 +81,7 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
     (!tasks.is_empty()).then(|| describe::section("Usage", &task_table(&tasks)))
 }
 
-/// Fetches the objects that are part of one.
+/// Fetches the objects related to `whole`, such as a workload's tasks and events.
 async fn parts(client: &Client, whole: &Object) -> anyhow::Result<Vec<(Kind, Vec<Object>)>> {
     let mut parts = Vec::new();
     for &kind in whole.kind().facts().parts {
@@ -82,7 +91,7 @@ async fn parts(client: &Client, whole: &Object) -> anyhow::Result<Vec<(Kind, Vec
     Ok(parts)
 }
 
-/// Chooses the latest objects of a kind that are part of one, in their order.
+/// Selects the most recent objects of `kind` that are related to `whole`, preserving their order.
 pub(super) fn latest_parts(whole: &Object, kind: Kind, all: &[Object]) -> Vec<Object> {
     let (whole_kind, name) = (whole.kind(), whole.name());
     let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));

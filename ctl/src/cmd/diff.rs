@@ -1,4 +1,4 @@
-//! `diff`: with a task, lists the files that its container has changed. With manifests, `apply` does the work.
+//! `diff`: lists the changes to a task's filesystem. `diff -f` is delegated to the `apply` module.
 
 use super::apply;
 use crate::client::{Client, Patience};
@@ -13,31 +13,34 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl diff -f redis.yaml     what applying the manifest would change
-  clusterctl diff redis-0           files that the task has added (A), changed (C) and deleted (D)
+  # Show what applying a manifest would change
+  clusterctl diff -f redis.yaml
 
-Exit codes with manifests: 0 nothing would change, 1 something would change, 2 failure.
-The files of a task are compared with its image. Volumes and other mounts are left out.";
+  # List the files that a task has added (A), changed (C) or deleted (D)
+  clusterctl diff redis-0
 
-/// The arguments of `diff`.
+A task's files are compared with its image. Volumes and other mounts are excluded.
+
+Exit codes with -f: 0 no differences, 1 differences found, 2 failure.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 #[command(mut_arg("files", |files| files.required(false).required_unless_present("task")))]
 pub(crate) struct Args {
     #[command(flatten)]
     manifests: apply::DiffArgs,
-    /// The task whose files are compared with its image
+    /// Task whose filesystem to compare with its image
     #[arg(value_name = "TASK", conflicts_with = "files")]
     task: Option<String>,
-    /// The container, if the task has several
+    /// Container name, for multi-container tasks
     #[arg(short, long, value_name = "NAME", conflicts_with = "files")]
     container: Option<String>,
-    /// Output format for a task
+    /// Output format for filesystem changes
     #[arg(short, long, value_enum, default_value_t, conflicts_with = "files")]
     output: Listing,
 }
 
-/// Runs `diff`.
+/// Runs `clusterctl diff`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     let Some(task) = &args.task else { return apply::diff(&args.manifests, connection, out).await };
     list(&reference(task, args.container.as_deref())?, args.output, &Client::new(connection)?, out).await

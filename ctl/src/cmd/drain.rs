@@ -1,4 +1,4 @@
-//! `drain`: moves all tasks away from a node. First it prints which tasks can move, and why others can't.
+//! `drain`: migrates all tasks off a node, after printing which tasks can migrate and what blocks the others.
 
 use super::cordon::node_request;
 use super::{INTERRUPTED, dry_suffix};
@@ -17,49 +17,58 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// How often the schedulers are asked whether a task can still move, while none moves.
+/// Interval for refreshing the drain plan while no migration is in progress.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// How often it is looked whether connections still pass through the node.
+/// Interval for checking whether external connections are still routed through the node.
 const CONNECTIONS_LOOK: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl drain node-1 --dry-run      show which tasks would move, and which can't
-  clusterctl drain node-1                move all tasks away, and return when no task is left
-  clusterctl drain node-1 --timeout 10m  move all tasks away, but wait for 10 minutes at most
-  clusterctl drain node-1 --no-wait      begin, and return at once
-  clusterctl drain node-1 --connections 5m
-                                         then wait until nobody outside needs the node any more
-  clusterctl uncordon node-1             let tasks onto the node again
+  # Show which tasks would migrate and which are blocked
+  clusterctl drain node-1 --dry-run
 
-The exit code is 1 if tasks remain on the node or would remain, or if the node is lost before they have
-moved. Ctrl-C only ends the waiting; the drain continues.";
+  # Drain a node and wait until it is empty
+  clusterctl drain node-1
+
+  # Drain a node, waiting at most 10 minutes
+  clusterctl drain node-1 --timeout 10m
+
+  # Start a drain and return immediately
+  clusterctl drain node-1 --no-wait
+
+  # Also wait up to 5 minutes for external connections through the node to close
+  clusterctl drain node-1 --connections 5m
+
+  # Make the node schedulable again
+  clusterctl uncordon node-1
+
+The exit code is 1 if tasks remain (or would remain) on the node, or if the node is lost before
+they have migrated. Ctrl-C only stops waiting; the drain continues.";
 
 const NOT_INSIDE: &str =
-    "this doesn't look for obstacles inside of tasks; `clusterctl migrate TASK --dry-run` does";
+    "tasks were not inspected for migration blockers; to check a task, run `clusterctl migrate TASK --dry-run`";
 
-const HOW_TO_FINISH: &str = "if a task can't move, `clusterctl restart WORKLOAD` starts all tasks of its workload \
-    anew, without their memory; those without volumes then leave the node";
+const HOW_TO_FINISH: &str = "if a task cannot be migrated, `clusterctl restart WORKLOAD` restarts all tasks of its \
+    workload, discarding their memory; tasks without volumes then leave the node";
 
-/// The arguments of `drain`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The node
+    /// Node to drain
     #[arg(value_name = "NODE")]
     node: String,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Wait as long as this for connections between tasks and the outside that still pass through the node
+    /// Time to wait for external connections that are still routed through the node to close
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "no_wait")]
     connections: Option<Duration>,
-    /// Show what would move, and change nothing
+    /// Show which tasks would migrate without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `drain`.
+/// Runs `clusterctl drain`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let request = node_request(&args.node, args.dry_run)?;
     let plan = drain(client, &request).await?;
@@ -72,14 +81,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     if !args.wait.is_enabled() {
         return Ok(ExitCode::SUCCESS);
     }
-    let what = format!("node/{node} goes on draining; waiting for it");
+    let what = format!("waiting for node/{node} (still draining)");
     let emptied = within(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
     let Some(End { left, lost }) = unless_interrupted(emptied).await? else {
         out.note(goes_on(node));
         return Ok(ExitCode::from(INTERRUPTED));
     };
     for task in &lost {
-        out.warning(format_args!("{node} was lost before {task} had moved: the task has lost its memory, and starts anew elsewhere if it can"));
+        out.warning(format_args!("{node} was lost before {task} was migrated: the task lost its memory and will restart on another node if possible"));
     }
     if left.is_empty() && lost.is_empty() {
         out.line(format_args!("node/{node} drained"))?;
@@ -96,19 +105,19 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::FAILURE)
 }
 
-/// Waits until no connection passes through the node any more, or until the time is up. Says which ones are left.
+/// Waits up to `limit` for external connections through the node to close, and warns about any that remain.
 async fn outlive(client: &Client, node: &str, limit: Duration, out: &mut Out) -> anyhow::Result<ExitCode> {
     let ends = Instant::now() + limit;
     let mut waiting = Waiting::new(out);
     loop {
-        // An agent that is gone has taken them along.
+        // If the agent is gone, so are the connections.
         let Ok(passing) = connections::through(client, node).await else { return Ok(ExitCode::SUCCESS) };
         let Some(left) = connections::summary(&passing) else { return Ok(ExitCode::SUCCESS) };
-        let left = format!("connections to and from the outside that still pass through {node}: {left}");
+        let left = format!("external connections still routed through {node}: {left}");
         if Instant::now() >= ends {
             drop(waiting);
             out.warning(format_args!(
-                "{left}; they end if the machine does (`--connections 5m` waits for them)"
+                "{left}; they will break if the machine shuts down (use `--connections 5m` to wait for them)"
             ));
             return Ok(if limit.is_zero() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
@@ -118,7 +127,7 @@ async fn outlive(client: &Client, node: &str, limit: Duration, out: &mut Out) ->
 }
 
 fn goes_on(node: &str) -> String {
-    format!("node/{node} goes on draining; `clusterctl uncordon {node}` ends it")
+    format!("node/{node} is still draining; to cancel, run `clusterctl uncordon {node}`")
 }
 
 async fn drain(client: &Client, request: &NodeRequest) -> anyhow::Result<DrainResponse> {
@@ -128,23 +137,23 @@ async fn drain(client: &Client, request: &NodeRequest) -> anyhow::Result<DrainRe
 fn show(out: &mut Out, node: &str, plan: &DrainResponse, dry_run: bool) -> anyhow::Result<()> {
     let dry = dry_suffix(dry_run);
     out.line(format_args!("node/{node} draining{dry}"))?;
-    let moving = plan.moving.iter().map(|task| [task.clone(), "moves".into(), String::new()]);
+    let moving = plan.moving.iter().map(|task| [task.clone(), "migrate".into(), String::new()]);
     match table::plan(moving, &plan.blocked) {
         Some(table) => out.bytes(table.as_bytes())?,
-        None => out.line("nothing on it has to move")?,
+        None => out.line("no tasks to migrate")?,
     }
     Ok(())
 }
 
-/// The tasks that a drain hasn't moved.
+/// The tasks that a drain failed to migrate.
 struct End {
-    /// Those that are still on the node.
+    /// Tasks that are still on the node.
     left: Vec<Blocked>,
-    /// Those that were lost with the node.
+    /// Tasks that were lost with the node.
     lost: Vec<String>,
 }
 
-/// Waits until no more tasks will move.
+/// Waits until every task has either left the node or is blocked.
 async fn until_empty(
     client: &Client,
     node: &str,
@@ -158,7 +167,7 @@ async fn until_empty(
     let mut drain = Drain::new(node, &plan.blocked);
     let mut waiting = Waiting::new(out);
     loop {
-        // Dropping an arm loses nothing: a `next` holds no change across an await, and a tick that is due stays so.
+        // Cancel-safe: `next` holds no change across an await, and a due tick stays due.
         let is_due = tokio::select! {
             change = tasks.next() => { drain.task(change?); false }
             change = migrations.next() => {
@@ -187,7 +196,7 @@ async fn until_empty(
     }
 }
 
-/// Asks which tasks could move now, and which can't.
+/// Fetches the current drain plan with a dry run. Fails if the node has been uncordoned.
 async fn look(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
     if let Object::Node(found) = object::get(client, Kind::Node, node).await?
         && !found.draining
@@ -199,8 +208,8 @@ async fn look(client: &Client, node: &str) -> anyhow::Result<DrainResponse> {
                 _ => None,
             }
         });
-        let user = user.filter(|user| !user.is_empty()).unwrap_or("somebody");
-        anyhow::bail!("node/{node} isn't being drained any more: {user} has uncordoned it");
+        let user = user.filter(|user| !user.is_empty()).unwrap_or("an unknown user");
+        anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
     }
     drain(client, &node_request(node, true)?).await
 }
@@ -209,16 +218,16 @@ fn names(blocked: &[Blocked]) -> BTreeSet<String> {
     blocked.iter().map(|blocked| blocked.task.clone()).collect()
 }
 
-/// What is known of a drain that is under way.
+/// The progress of a drain, built from the task and migration watches.
 struct Drain<'a> {
     node: &'a str,
-    /// Tasks that can't move.
+    /// Tasks that can't be migrated.
     blocked: BTreeSet<String>,
-    /// Tasks that run on the node, or will.
+    /// Tasks that are running or about to run on the node.
     there: BTreeSet<String>,
-    /// Tasks that were taken from the node while they ran.
+    /// Tasks that were reassigned from the node while running, by migration or otherwise.
     taken: BTreeSet<String>,
-    /// Tasks whose move from the node has succeeded.
+    /// Tasks that migrated off the node successfully.
     moved: BTreeSet<String>,
     /// Migrations from and to the node, by name.
     migrations: BTreeMap<String, Migration>,
@@ -256,7 +265,7 @@ impl Drain<'_> {
         }
     }
 
-    /// Remembers the state of a migration. Returns a message if a migration has just ended.
+    /// Records a migration watch event. Returns a message if a migration off the node has just finished.
     fn migration(&mut self, change: Change) -> Option<String> {
         let migration = match change {
             Change::Now(Object::Migration(migration)) => migration,
@@ -281,14 +290,15 @@ impl Drain<'_> {
         }
         let Migration { name, task, target, failure, .. } = &migration;
         Some(if migration.phase() == MigrationPhase::Aborted {
-            format!("{task} didn't move ({name} aborted: {})", reason(failure))
+            format!("{task} failed to migrate ({name} aborted: {})", reason(failure))
         } else {
             self.moved.insert(task.clone());
-            format!("{task} moved to {target} ({name}: {})", figures(&migration))
+            format!("{task} migrated to {target} ({name}: {})", figures(&migration))
         })
     }
 
-    /// The tasks that have neither moved nor stay. The watch may lag, so those that seem to be there count, too.
+    /// Returns the tasks that are neither migrated nor blocked. The watch may lag, so tasks that still appear
+    /// to be on the node count too.
     fn unmoved(&self) -> Vec<String> {
         let all = self.taken.union(&self.there);
         all.filter(|task| !self.moved.contains(*task) && !self.blocked.contains(*task)).cloned().collect()
@@ -298,31 +308,31 @@ impl Drain<'_> {
         self.tasks_synced && self.migrations_synced
     }
 
-    /// Whether all tasks and migrations are known, and none of them moves.
+    /// Whether both watches are synced and no migration is in progress.
     fn is_still(&self) -> bool {
         self.is_synced() && self.going().is_none()
     }
 
-    /// A migration that is under way.
+    /// Returns any migration to or from the node that is in progress.
     fn going(&self) -> Option<&Migration> {
         self.migrations.values().find(|migration| !is_over(migration))
     }
 
-    /// How many tasks still have to move.
+    /// Returns the number of unblocked tasks that have yet to migrate.
     fn moving(&self) -> usize {
         self.there.difference(&self.blocked).count()
     }
 
     fn progress(&self) -> String {
-        let left = format!("{} to move from {}", self.moving(), self.node);
+        let left = format!("{} left to migrate from {}", self.moving(), self.node);
         let leaving = self.migrations.values().find(|one| one.source == self.node && !is_over(one));
         let Some(migration) = leaving else { return left };
         let Migration { name, task, target, .. } = migration;
-        format!("{left}; {task} goes to {target} ({name}: {})", doing(migration).unwrap_or_default())
+        format!("{left}; migrating {task} to {target} ({name}: {})", doing(migration).unwrap_or_default())
     }
 }
 
-/// Whether a task has ended and won't run again on its node.
+/// Whether a task has exited or stopped and won't run again on its node.
 fn has_ended(phase: TaskPhase) -> bool {
     matches!(phase, TaskPhase::Exited | TaskPhase::Stopped)
 }

@@ -1,4 +1,4 @@
-//! `edit`: opens a workload's manifest in an editor, and applies what the user saves.
+//! `edit`: opens a workload's manifest in an editor and applies the saved result.
 
 use super::{apply, workloads};
 use crate::client::Client;
@@ -17,33 +17,35 @@ use tokio::signal::unix::{SignalKind, signal};
 
 const EXAMPLES: &str = "\
 Examples:
+  # Edit a workload
   clusterctl edit redis
+
+  # Use a different editor
   EDITOR='code --wait' clusterctl edit workload/redis
 
-The editor is $VISUAL, $EDITOR or vi. If the manifest is wrong, or somebody else has changed the workload
-meanwhile, nothing is changed, and your text is kept in a file.";
+The editor is taken from $VISUAL or $EDITOR, and defaults to vi. If the manifest is invalid or the
+workload was modified in the meantime, nothing is applied and your changes are saved to a file.";
 
-/// The arguments of `edit`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workload
+    /// Workload to edit
     #[arg(required = true, num_args = 1..=2, value_name = "WORKLOAD")]
     target: Vec<String>,
     #[command(flatten)]
     wait: WaitFlags,
 }
 
-/// Runs `edit`.
+/// Runs `clusterctl edit`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     let [name] = &workloads(&args.target, "edited")?[..] else {
-        return Err(Usage("edit one workload at a time".into()).into());
+        return Err(Usage("only one workload can be edited at a time".into()).into());
     };
-    // The text has the workload's etag, by which `apply` notices the changes of others.
+    // The manifest includes the workload's etag, which lets `apply` detect concurrent changes.
     let before = yaml(&object::get(&Client::new(connection)?, Kind::Workload, name).await?)?;
     let path = draft(name, &before)?;
     let edited = open_editor(&path).await;
-    let after = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let after = std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
     if after == before || after.trim().is_empty() {
         std::fs::remove_file(&path)?;
         edited?;
@@ -60,7 +62,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     match &applied {
         Ok(_) => std::fs::remove_file(&path)?,
         Err(_) => out.note(format_args!(
-            "Your text is kept. Correct it, and run: clusterctl apply -f {}",
+            "Your changes were saved to a file. Fix it, then run: clusterctl apply -f {}",
             path.display()
         )),
     }
@@ -77,8 +79,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
 /// Writes a manifest to a new temporary file that only this user can read. The caller removes the file.
 pub(super) fn draft(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
     let file = tempfile::Builder::new().prefix(&format!("{name}-")).suffix(".yaml").tempfile();
-    let mut file = file.context("make a temporary file")?;
-    file.write_all(manifest.as_bytes()).context("write a temporary file")?;
+    let mut file = file.context("failed to create a temporary file")?;
+    file.write_all(manifest.as_bytes()).context("failed to write the temporary file")?;
     Ok(file.keep()?.1)
 }
 
@@ -88,12 +90,12 @@ async fn open_editor(path: &Path) -> anyhow::Result<()> {
         .filter_map(|name| std::env::var(name).ok())
         .find(|text| !text.is_empty());
     let editor = chosen.unwrap_or_else(|| "vi".into());
-    // Ctrl-C is meant for the editor.
+    // Ignore Ctrl-C while the editor is running.
     let _ignored = signal(SignalKind::interrupt())?;
-    // The variable may have arguments, so a shell reads it.
+    // Run through a shell, because the variable may contain arguments.
     let mut shell = tokio::process::Command::new("sh");
     let status =
-        shell.arg("-c").arg(format!("{editor} \"$0\"")).arg(path).status().await.context("start sh")?;
-    ensure!(status.success(), "the editor `{editor}` ended with {status}; $EDITOR chooses another one");
+        shell.arg("-c").arg(format!("{editor} \"$0\"")).arg(path).status().await.context("failed to run sh to launch the editor")?;
+    ensure!(status.success(), "editor `{editor}` failed ({status}); set $VISUAL or $EDITOR to use a different one");
     Ok(())
 }

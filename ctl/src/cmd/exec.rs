@@ -1,4 +1,4 @@
-//! `exec`: runs a command in the container of a task, with a terminal if the user wants one.
+//! `exec`: runs a command in a task's container, optionally with a TTY.
 
 use crate::client::Client;
 use crate::error::{CallError, Usage};
@@ -17,67 +17,73 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-/// The most input in one message.
+/// Maximum number of stdin bytes per gRPC message.
 const PIECE: usize = 32 << 10;
 
-/// The error if the connection ends before the exit code has come.
-const LOST: &str = "the connection was lost; the command may still run in the container";
+/// Error message for a stream that closes before the exit code arrives.
+const LOST: &str = "connection lost; the command may still be running in the container";
 
 const EXAMPLES: &str = "\
 Examples:
+  # Run a command in a task
   clusterctl exec redis-0 redis-cli ping
-  clusterctl exec -it redis-0 sh                             open a shell
-  clusterctl exec -c writer site-0 ls                        in one of several containers
-  clusterctl exec -i redis-0 -- tar x -C /data < data.tar    send standard input to the command
 
-`exec` returns when the command has ended. What the command has left in the background runs on,
-but its output is closed: redirect it, as in `server >/tmp/log 2>&1 &`.
+  # Open an interactive shell
+  clusterctl exec -it redis-0 sh
 
-Everything after the task belongs to the command, with or without `--` before it. clusterctl exits
-with the exit code of the command. A task can't move while such a command runs in it.";
+  # Run a command in a specific container
+  clusterctl exec -c writer site-0 ls
 
-/// The arguments of `exec`.
+  # Pass stdin to the command
+  clusterctl exec -i redis-0 -- tar x -C /data < data.tar
+
+`exec` returns when the command exits. Background processes keep running, but their output is
+closed, so redirect it: `server >/tmp/log 2>&1 &`.
+
+Everything after TASK is passed to the command; `--` is optional. clusterctl exits with the
+command's exit code. A task cannot be migrated while an exec command is running in it.";
+
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Send standard input to the command
+    /// Pass stdin to the command
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Give the command a terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// The container, if the task has several [default: the main container]
+    /// Container name, for multi-container tasks (default: the main container)
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
-    /// The user: a name, UID or UID:GID [default: the container's]
+    /// User name, UID or UID:GID (default: the container's user)
     #[arg(short, long)]
     user: Option<String>,
-    /// Set a variable; without a value it has the one that it has here
+    /// Set an environment variable. Without a value, it is taken from the local environment
     #[arg(short, long, value_name = "NAME[=VALUE]", value_parser = super::run::variable)]
     env: Vec<dray_proto::v1::EnvVar>,
-    /// The working directory [default: the container's]
+    /// Working directory inside the container (default: the container's working directory)
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// The task
+    /// Task name
     #[arg(value_name = "TASK")]
     task: String,
-    /// The command and its arguments
+    /// Command to run, with its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl Args {
-    /// As if these had been written on the command line.
+    /// Builds the arguments for calling `exec` from another subcommand.
     pub(super) fn new(task: String, command: Vec<String>, stdin: bool, tty: bool) -> Args {
         Args { stdin, tty, task, command, ..Args::default() }
     }
 }
 
-/// Runs `exec`, and exits as the command does.
+/// Runs `clusterctl exec` and returns the remote command's exit code.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let no_terminal = args.tty && args.stdin && !std::io::stdin().is_terminal();
     if no_terminal {
-        out.warning("standard input is not a terminal, so the command gets no terminal either");
+        out.warning("unable to use a TTY: stdin is not a terminal");
     }
     let tty = args.tty && !no_terminal;
     let start = ExecStart {
@@ -92,13 +98,13 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         size: size().filter(|_| tty),
     };
     if start.command.first().is_none_or(String::is_empty) {
-        return Err(Usage("write a command after the task: `clusterctl exec redis-0 COMMAND`".into()).into());
+        return Err(Usage("a command is required: `clusterctl exec TASK COMMAND`".into()).into());
     }
     let call = async |channel, requests| TasksClient::new(channel).exec(requests).await;
     let (requests, output) =
         open_streams(client, ExecRequest { message: Some(Input::Start(start)) }, call).await?;
-    // From here on every way out drops `raw`, which restores the terminal.
-    let raw = (tty && args.stdin).then(Raw::enter).transpose().context("put the terminal into raw mode")?;
+    // Every exit path from here drops `raw`, which restores the terminal.
+    let raw = (tty && args.stdin).then(Raw::enter).transpose().context("failed to put the terminal into raw mode")?;
     if args.stdin {
         std::thread::spawn({
             let requests = requests.clone();
@@ -114,8 +120,7 @@ pub(super) fn size() -> Option<TerminalSize> {
     terminal::size().map(|(rows, columns)| TerminalSize { rows, columns })
 }
 
-/// Copies standard input until it ends. On a thread of its own, because a read
-/// of a terminal can't be cancelled.
+/// Forwards stdin until EOF. Runs on its own thread, because a terminal read can't be cancelled.
 fn send_stdin(requests: &mpsc::Sender<ExecRequest>) {
     let mut stdin = std::io::stdin().lock();
     let mut piece = vec![0; PIECE];
@@ -131,7 +136,7 @@ fn send_stdin(requests: &mpsc::Sender<ExecRequest>) {
     }
 }
 
-/// Copies output until the command ends. Returns its exit code.
+/// Relays output and terminal resizes until the command exits. Returns its exit code.
 async fn relay(
     mut output: Streaming<ExecResponse>,
     requests: mpsc::Sender<ExecRequest>,
@@ -141,8 +146,7 @@ async fn relay(
     let mut resized = signal(SignalKind::window_change())?;
     let (mut terminated, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
     loop {
-        // Every arm may be dropped: a message not yet complete stays in the
-        // stream, and a signal not yet received stays pending.
+        // Cancel-safe: a partial message stays in the stream, and an unreceived signal stays pending.
         tokio::select! {
             response = output.message() => {
                 let Some(response) = response.map_err(|status| CallError::Refused(status.into())).context(LOST)? else {
@@ -158,7 +162,7 @@ async fn relay(
     }
 }
 
-/// Prints a piece of output; returns the exit code when it comes.
+/// Prints one output message, or returns the exit code if the message carries it.
 fn show(response: ExecResponse, out: &mut Out) -> std::io::Result<Option<u8>> {
     match response.message {
         Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,
@@ -171,12 +175,12 @@ fn show(response: ExecResponse, out: &mut Out) -> std::io::Result<Option<u8>> {
 
 async fn resize(requests: &mpsc::Sender<ExecRequest>) {
     if let Some(size) = size() {
-        // The command may have ended already.
+        // The command may have exited already.
         let _ = requests.send(ExecRequest { message: Some(Input::Resize(size)) }).await;
     }
 }
 
-/// The number of the signal that asks us to end.
+/// Waits for SIGTERM or SIGHUP and returns the signal number.
 pub(super) async fn stopped(terminated: &mut Signal, hung_up: &mut Signal) -> u8 {
     tokio::select! {
         _ = terminated.recv() => 15,

@@ -1,4 +1,4 @@
-//! `explain`: prints a manifest with every field, which is part of `docs/manifest.md`.
+//! `explain`: prints the reference manifest from `docs/manifest.md`, which lists every field.
 
 use crate::output::Out;
 use std::process::ExitCode;
@@ -7,21 +7,23 @@ const PAGE: &str = include_str!("../../../docs/manifest.md");
 
 const EXAMPLES: &str = "\
 Examples:
+  # Print the reference manifest
   clusterctl explain
-  clusterctl explain > redis.yaml        write the manifest to a file that you can edit";
 
-/// `explain` has no arguments.
+  # Save it as a starting point for your own manifest
+  clusterctl explain > redis.yaml";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {}
 
-/// The YAML of the page.
+/// Returns the reference manifest: the first YAML block of `docs/manifest.md`.
 pub(crate) fn manifest() -> &'static str {
     let (_, after) = PAGE.split_once("```yaml\n").unwrap_or_default();
     after.split_once("```").unwrap_or_default().0
 }
 
-/// Runs `explain`.
+/// Runs `clusterctl explain`.
 pub(crate) fn run(out: &mut Out) -> anyhow::Result<ExitCode> {
     out.bytes(manifest().as_bytes())?;
     Ok(ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! `get`: lists objects, once or whenever they change.
+//! `get`: lists or watches objects.
 
 mod filter;
 
@@ -17,29 +17,40 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// After this time without an answer, `get` looks whether the schedulers have a majority.
+/// How long `get` waits for a response before checking whether the schedulers have a quorum.
 const MAJORITY_LOOK_AFTER: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
+  # List all tasks
   clusterctl get tasks
-  clusterctl get tasks -l app=redis -o wide      tasks with this label, with more columns
-  clusterctl get workload redis -o yaml          a manifest that you can edit and apply
+
+  # Filter by label and show more columns
+  clusterctl get tasks -l app=redis -o wide
+
+  # Print a workload as a manifest that can be edited and applied
+  clusterctl get workload redis -o yaml
+
+  # Print a single task as JSON
   clusterctl get task/redis-0 -o json
-  clusterctl get migrations -w                   print each change until you press Ctrl-C
+
+  # Watch migrations
+  clusterctl get migrations -w
+
+  # List the tasks on a node
   clusterctl get tasks --node node-1
+
+  # List a workload's events from the last 24 hours, with the users who caused them
   clusterctl get events --for workload/redis --since 24h -o wide
-                                                 what happened, when, and who did it
 
-Without a majority of the schedulers, `get` prints what was last known, and its exit code is 1.
+If the schedulers have no quorum, `get` prints the last known state and exits with code 1.
 
-Kinds and their short names: ";
+Object kinds and their short names: ";
 
-/// The arguments of `get`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("{EXAMPLES}{}.", known_kinds()))]
 pub(crate) struct Args {
-    /// A kind of object, and names if you don't want all: `tasks`, `task redis-0` or `task/redis-0`
+    /// Object kind and optional names, as `tasks`, `task redis-0` or `task/redis-0`
     #[arg(required = true, value_name = "KIND [NAME]")]
     target: Vec<String>,
     #[command(flatten)]
@@ -48,24 +59,24 @@ pub(crate) struct Args {
     filter: Filter,
 }
 
-/// The flags of `get` that apply to every kind of object.
+/// The `get` flags that apply to every object kind.
 #[derive(Debug, clap::Args)]
 pub(super) struct Listing {
     /// Output format
     #[arg(short, long, default_value = "table")]
     output: Format,
-    /// Print each object again when it changes
+    /// After listing the objects, watch for changes
     #[arg(short, long)]
     watch: bool,
-    /// List only objects with these labels: key=value, key!=value, key, !key, 'key in (a,b)', separated by commas
+    /// Label selector: a comma-separated list of key=value, key!=value, key, !key or 'key in (a,b)'
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     selector: String,
-    /// Print no heading
+    /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
 }
 
-/// Runs `get`.
+/// Runs `clusterctl get`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     if args.target == ["all"] {
         return show_all(args, client, out).await;
@@ -101,7 +112,7 @@ async fn show_all(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lists all objects of a kind, as `get` does.
+/// Lists all objects of a kind, for `list` subcommands such as `checkpoint list`.
 pub(super) async fn list(
     kind: Kind,
     args: &Listing,
@@ -119,7 +130,7 @@ async fn show(
     out: &mut Out,
 ) -> anyhow::Result<ExitCode> {
     if !target.names.is_empty() && !args.selector.is_empty() {
-        return Err(Usage("use names or --selector, not both".into()).into());
+        return Err(Usage("names cannot be combined with --selector".into()).into());
     }
     let style = Style { headers: !args.no_headers, ..style(args.output) };
     if args.watch {
@@ -131,11 +142,11 @@ async fn show(
         tokio::time::sleep(MAJORITY_LOOK_AFTER).await;
         without_majority(client).await
     };
-    // Both arms only read.
+    // Cancel-safe: both arms only read.
     let (mut objects, code) = tokio::select! {
         objects = fetch(client, &target, &args.selector) => (objects?, ExitCode::SUCCESS),
         Some(scheduler) = stranded => {
-            out.warning("the schedulers have no majority: this is what was last known, and may be old");
+            out.warning("the schedulers have no quorum; showing the last known state, which may be stale");
             let mut objects = object::last_known(&scheduler, target.kind, &args.selector).await?;
             objects.retain(|object| is_named(&target, object));
             (objects, ExitCode::FAILURE)
@@ -143,7 +154,7 @@ async fn show(
     };
     objects.retain(|object| filter.shows(object, style.now_ms));
     if objects.is_empty() && args.output.is_for_people() {
-        out.note(format_args!("There are no {}.", target.kind.plural()));
+        out.note(format_args!("No {} found.", target.kind.plural()));
     }
     out.objects(&objects, style, target.names.len() == 1)?;
     Ok(code)
@@ -164,8 +175,7 @@ async fn fetch(client: &Client, target: &Target, selector: &str) -> anyhow::Resu
     Ok(objects)
 }
 
-/// Prints each object when it changes. Ends only with an error, or when nobody reads
-/// the output any more.
+/// Prints each object as it changes. Returns only on error, including when stdout is closed.
 async fn follow(
     mut watch: Watch<'_>,
     shows: impl Fn(&Object) -> bool,
@@ -184,7 +194,7 @@ async fn follow(
             }
             Change::Synced | Change::Restarted => continue,
         };
-        // A task that leaves the chosen node is shown a last time.
+        // Print a task one last time when it leaves the selected node.
         let was_shown = shown_tasks.remove(&object.name());
         match shows(&object) {
             true if object.kind() == Kind::Task && !removed => drop(shown_tasks.insert(object.name())),
@@ -207,22 +217,22 @@ async fn follow(
     }
 }
 
-/// The next change. Without `--timeout`, this outlasts any time in which no scheduler answers.
+/// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable schedulers.
 async fn next(watch: &mut Watch<'_>, out: &mut Out) -> Result<Change, CallError> {
     loop {
         match watch.next().await {
             Err(CallError::NoAnswer { .. }) if watch.is_endless() => {
-                out.warning("no scheduler answers; the watch goes on when one does");
+                out.warning("no scheduler is responding; the watch will resume once one is reachable");
                 watch.until_served().await;
-                out.note("a scheduler answers again");
+                out.note("reconnected to a scheduler");
             }
             change => return change,
         }
     }
 }
 
-/// A table that grows. The first objects are printed together; later the columns only
-/// become wider.
+/// The table printed by `get --watch`. The initial objects are printed together; later rows can only widen
+/// the columns.
 struct Columns {
     style: Style,
     kind: Kind,

@@ -1,4 +1,4 @@
-//! `image`: all commands about images. This file imports, lists, tags and deletes them.
+//! `image`: dispatches the image subcommands, and implements `import`, `list`, `tag` and `delete`.
 
 pub(crate) mod build;
 mod export;
@@ -28,7 +28,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use tokio::fs::File;
 
-/// The arguments of `image`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -37,11 +36,14 @@ pub(crate) struct Args {
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:
+  # Import an image from Docker
   docker save redis:7 -o redis.tar && clusterctl image import redis.tar
+
+  # Create an image from a root filesystem
   clusterctl image import rootfs.tar.gz --name base:1
 
-The file is an archive that `docker save` has written, an archive of an OCI layout, or an archive of a
-root file system. Only the last one needs --name.";
+FILE is a tar archive written by `docker save`, or containing an OCI image layout or a root
+filesystem. --name is required only for a root filesystem.";
 
 const LIST_EXAMPLES: &str = "\
 Examples:
@@ -54,62 +56,67 @@ Examples:
 
 const INSPECT_EXAMPLES: &str = "\
 Examples:
+  # Show a summary of an image
   clusterctl image inspect redis:7
-  clusterctl image inspect redis:7 -o json      with the whole manifest and configuration";
+
+  # Print the full image manifest and configuration
+  clusterctl image inspect redis:7 -o json";
 
 const HISTORY_EXAMPLES: &str = "\
 Examples:
+  # Show the history of an image
   clusterctl image history redis:7
-  clusterctl image history redis:7 -o wide      with the whole commands";
+
+  # Do not truncate the commands
+  clusterctl image history redis:7 -o wide";
 
 const DELETE_EXAMPLES: &str = "\
 Examples:
   clusterctl image delete redis:7
   clusterctl image delete app:1 app:2 --dry-run
 
-All nodes delete the image. An image that a workload or a checkpoint needs can't be deleted.
-If you import another image with the same name, the nodes delete the old one by themselves when
-nothing uses it any more.";
+The image is removed from all nodes. An image in use by a workload or checkpoint cannot be deleted.
+If you import a new image under the same name, the old one is garbage-collected once it is unused.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Build an image from a Dockerfile, and give it to the cluster
+    /// Build an image from a Dockerfile and import it into the cluster
     Build(build::Args),
-    /// Pull images from their registries
+    /// Pull images from a registry
     Pull(remote::PullArgs),
-    /// Send an image from the cluster to a registry, or from this machine to the cluster
+    /// Push an image from the cluster to a registry, or from this machine to the cluster
     Push(remote::PushArgs),
-    /// Find images in a registry
+    /// Search a registry for images
     Search(remote::SearchArgs),
-    /// Give an image one more name
+    /// Create a tag TARGET that refers to the image SOURCE
     #[command(after_help = TAG_EXAMPLES)]
     Tag {
-        /// The image
+        /// Existing image
         source: String,
-        /// The new name
+        /// New image name and tag
         target: String,
         /// Output format
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Show how an image's containers are run
+    /// Display detailed information about an image
     #[command(after_help = INSPECT_EXAMPLES)]
     Inspect(inspect::Args),
-    /// Show an image's layers, and the steps that made them
+    /// Show the layers and build history of an image
     #[command(after_help = HISTORY_EXAMPLES)]
     History(inspect::Args),
-    /// Delete all images that nothing uses
+    /// Delete unused images
     Prune(prune::Args),
-    /// Write an image to an archive
+    /// Export an image to a tar archive
     #[command(visible_alias = "save")]
     Export(export::Args),
-    /// Import an image from an archive
+    /// Import an image from a tar archive
     #[command(after_help = IMPORT_EXAMPLES)]
     Import {
-        /// The archive
+        /// Archive to import
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Name of the image, instead of the names in the archive
+        /// Image name, overriding the names in the archive
         #[arg(long, value_name = "REFERENCE", default_value = "", hide_default_value = true)]
         name: String,
         /// Output format
@@ -126,16 +133,16 @@ enum Command {
     /// Delete images
     #[command(after_help = DELETE_EXAMPLES, visible_alias = "rm")]
     Delete {
-        /// The images
+        /// Images to delete
         #[arg(required = true, value_name = "REFERENCE")]
         references: Vec<String>,
-        /// Check everything, change nothing
+        /// Validate the request without making changes
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// Runs a command of `image`.
+/// Runs a `clusterctl image` subcommand.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Build(args) => build::run(args, client, out).await?,
@@ -159,7 +166,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         Command::List { output } => {
             let images = object::list(client, Kind::Image, "").await?;
             if images.is_empty() && output.is_for_people() {
-                out.note("There are no images.");
+                out.note("No images found.");
             }
             out.objects(&images, style(*output), false)?;
         }
@@ -172,14 +179,15 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// Imports a file. If the scheduler is lost meanwhile, another one gets the file from its beginning.
+/// Imports an image archive. If the scheduler fails during the upload, the upload restarts on another
+/// scheduler.
 async fn import(client: &Client, path: &Path, name: &str, out: &Out) -> anyhow::Result<Vec<Image>> {
-    let reading = || format!("read {}", path.display());
+    let reading = || format!("failed to read {}", path.display());
     let about = std::fs::metadata(path).with_context(reading)?;
-    anyhow::ensure!(about.is_file(), "{} is not a file; pack a directory with tar first", path.display());
+    anyhow::ensure!(about.is_file(), "{} is not a regular file; to import a directory, archive it with tar first", path.display());
     anyhow::ensure!(about.len() > 0, "{} is empty", path.display());
     std::fs::File::open(path).with_context(reading)?;
-    // If the archive can't be read here, the node says what is wrong with it.
+    // Ignore parse errors: the node reports what is wrong with the archive.
     let names = if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
     let start = ImportStart { reference: name.to_owned(), size_bytes: about.len(), names };
     let sending = Sending::new(out, about.len());
@@ -189,10 +197,10 @@ async fn import(client: &Client, path: &Path, name: &str, out: &Out) -> anyhow::
         ImagesClient::new(channel).import(messages(start.clone(), file, Arc::clone(&sent))).await
     };
     let answer = client.call_with(Patience::Short, None, send).await;
-    Ok(answer.with_context(|| format!("import {}", path.display()))?.images)
+    Ok(answer.with_context(|| format!("failed to import {}", path.display()))?.images)
 }
 
-/// The messages of an import: the name and the size first, then the file.
+/// Builds the import request stream: the name and size, followed by the file's chunks.
 fn messages(
     start: ImportStart,
     file: File,
@@ -200,11 +208,11 @@ fn messages(
 ) -> impl Stream<Item = ImportImageRequest> + Send + 'static {
     let message = |message| ImportImageRequest { message: Some(message) };
     let begin = futures::stream::once(std::future::ready(message(Message::Start(start))));
-    // If the file can't be read to its end, the scheduler notices that bytes are missing.
+    // Read errors can be dropped: the scheduler detects the short upload.
     begin.chain(pieces(file, sent, drop).map(move |chunk| message(Message::Chunk(chunk))))
 }
 
-/// Prints images, and for people what was `done` with them.
+/// Prints the resulting images. Human-readable output includes the verb `done`, such as "imported".
 fn report(out: &mut Out, images: Vec<Image>, done: &str, format: Format) -> anyhow::Result<()> {
     match format {
         Format::Table | Format::Wide => {

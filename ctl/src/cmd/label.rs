@@ -1,4 +1,4 @@
-//! `label`: changes the labels of a node while its agent runs.
+//! `label`: updates a node's labels without restarting its agent.
 
 use super::cordon::node_request;
 use super::dry_suffix;
@@ -11,30 +11,32 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Set two labels
   clusterctl label node node-1 disk=ssd zone=b
-  clusterctl label node node-1 disk-             remove a label
 
-A label that you set or remove stays so, whatever the node's node-agent.toml says.
-The balancer migrates the tasks whose node no longer fits their rules.";
+  # Remove a label
+  clusterctl label node node-1 disk-
 
-/// The arguments of `label`.
+Labels set or removed with this command override the node's node-agent.toml. The balancer migrates
+tasks whose placement constraints the node no longer satisfies.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The kind of object. The labels of a workload are in its manifest
+    /// Object kind. To label a workload, edit its manifest
     #[arg(value_parser = ["node"])]
     kind: String,
-    /// The node
+    /// Node name
     node: String,
-    /// KEY=VALUE sets a label, KEY- removes one
+    /// KEY=VALUE to set a label, or KEY- to remove it
     #[arg(required = true, value_name = "LABEL")]
     labels: Vec<String>,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `label`.
+/// Runs `clusterctl label`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mut request =
         LabelNodeRequest { node: Some(node_request(&args.node, args.dry_run)?), ..Default::default() };
@@ -42,10 +44,10 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         match (label.split_once('='), label.strip_suffix('-')) {
             (Some((key, value)), _) => drop(request.set.insert(key.into(), value.into())),
             (None, Some(key)) => request.remove.push(key.into()),
-            (None, None) => return Err(Usage(format!("{label:?}: write KEY=VALUE or KEY-")).into()),
+            (None, None) => return Err(Usage(format!("invalid label {label:?}: must be KEY=VALUE or KEY-")).into()),
         }
     }
     let node = client.call(async |channel| NodesClient::new(channel).label(request.clone()).await).await?;
-    out.line(format_args!("{}/{} labelled{}", args.kind, node.name, dry_suffix(args.dry_run)))?;
+    out.line(format_args!("{}/{} labeled{}", args.kind, node.name, dry_suffix(args.dry_run)))?;
     Ok(ExitCode::SUCCESS)
 }

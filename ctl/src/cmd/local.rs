@@ -1,4 +1,4 @@
-//! `local`: runs whole clusters on this machine, for trying, demonstrating and testing.
+//! `local`: runs a complete cluster on this machine, for evaluation, demos and tests.
 
 mod ports;
 mod status;
@@ -18,10 +18,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// The arguments of `local`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory of the cluster
+    /// State directory of the local cluster
     #[arg(long, global = true, env = "DRAY_LOCAL_DIR", value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     #[command(subcommand)]
@@ -30,140 +29,164 @@ pub(crate) struct Args {
 
 const UP_EXAMPLES: &str = "\
 Examples:
-  clusterctl local up                              start 3 schedulers and 3 nodes
-  clusterctl local up --schedulers 1 --nodes 2
-  clusterctl local up --nodes 5                    add nodes to a cluster that has fewer
-  clusterctl local up --node-cpu 0.5 --node-memory 512Mi
-                                                   small nodes, on which contention is real
-  clusterctl local up --label node-1:disk=ssd --timing tick_ms=20
-  clusterctl local up --dir /tmp/second            start a second cluster beside the first
-  clusterctl local up --nodes 1 --hollow 1000      try how large a cluster the schedulers carry
+  # Start a cluster with 3 schedulers and 3 nodes
+  clusterctl local up
 
-Each scheduler and node is a network namespace of this machine. Tasks reach what this machine reaches,
-and a published port answers at localhost, too. The cluster changes nothing in the machine's own network. `clusterctl` uses the cluster without further flags; for a cluster with --dir, set
-DRAY_LOCAL_DIR to the same directory.";
+  # Start a smaller cluster
+  clusterctl local up --schedulers 1 --nodes 2
+
+  # Grow an existing cluster to 5 nodes
+  clusterctl local up --nodes 5
+
+  # Use small nodes to produce resource contention
+  clusterctl local up --node-cpu 0.5 --node-memory 512Mi
+
+  # Label a node and override a scheduler timing setting
+  clusterctl local up --label node-1:disk=ssd --timing tick_ms=20
+
+  # Start a second, independent cluster
+  clusterctl local up --dir /tmp/second
+
+  # Scale-test the schedulers with 1000 hollow nodes
+  clusterctl local up --nodes 1 --hollow 1000
+
+Each scheduler and node runs in its own network namespace; the host's network configuration is not
+modified. Tasks can reach whatever the host can, and published ports are also available on
+localhost. clusterctl connects to the local cluster by default. If you use --dir, set DRAY_LOCAL_DIR
+to the same directory.";
 const DOWN_EXAMPLES: &str = "\
 Examples:
-  clusterctl local down                            delete the cluster with all its data
-  clusterctl local down --keep-data                only stop the cluster; `local up` starts it again";
+  # Delete the cluster and all its data
+  clusterctl local down
+
+  # Stop the cluster so that `local up` can restart it
+  clusterctl local down --keep-data";
 const STATUS_EXAMPLES: &str = "\
 Examples:
   clusterctl local status
   clusterctl local status -o json";
 const KILL_EXAMPLES: &str = "\
 Examples:
-  clusterctl local kill scheduler-2                see whether the other schedulers go on
-  clusterctl local kill node-1 --signal STOP       stop an agent; its containers run on
+  # Simulate a scheduler crash
+  clusterctl local kill scheduler-2
+
+  # Suspend and resume an agent (its containers keep running)
+  clusterctl local kill node-1 --signal STOP
   clusterctl local kill node-1 --signal CONT";
 const START_EXAMPLES: &str = "\
 Examples:
   clusterctl local start scheduler-2";
 const CUT_EXAMPLES: &str = "\
 Examples:
-  clusterctl local cut node-1                      as if the node's cable were broken
-  clusterctl local join node-1                     connect the node again";
+  # Simulate a network partition
+  clusterctl local cut node-1
+
+  # Reconnect the node
+  clusterctl local join node-1";
 const EXEC_EXAMPLES: &str = "\
 Examples:
-  clusterctl local exec node-1 ip addr             show a node's links and addresses
-  clusterctl local exec client bash                open a shell on a machine that is no node";
+  # Show a node's network interfaces
+  clusterctl local exec node-1 ip addr
 
-/// The commands of `local`.
+  # Open a shell on the client machine, which is not a node
+  clusterctl local exec client bash";
+
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a cluster, start it again, or add nodes to it
+    /// Create or restart a local cluster, or add nodes to it
     #[command(after_help = UP_EXAMPLES)]
     Up(UpArgs),
-    /// Add a node like the others to the cluster
+    /// Add a node with the same settings as the existing ones
     #[command(after_help = "Examples:\n  clusterctl local add-node")]
     AddNode,
-    /// Stop the cluster, and remove everything that it has made
+    /// Stop the cluster and remove all its resources
     #[command(after_help = DOWN_EXAMPLES)]
     Down {
         /// Keep data, certificates and logs for the next `up`
         #[arg(long)]
         keep_data: bool,
     },
-    /// Show the schedulers and nodes: whether they work, their processes, addresses and logs
+    /// Show the health, process, address and log file of each scheduler and node
     #[command(after_help = STATUS_EXAMPLES)]
     Status {
         /// Output format
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Send a signal to a scheduler or an agent
+    /// Send a signal to a scheduler or node agent
     #[command(after_help = KILL_EXAMPLES)]
     Kill {
-        /// The scheduler or node, for instance scheduler-2 or node-1
+        /// Scheduler or node name, such as scheduler-2 or node-1
         name: String,
-        /// The signal, as a name or a number
+        /// Signal to send, by name or number
         #[arg(long, default_value = "KILL", value_parser = parse_signal)]
         signal: Signal,
     },
-    /// Start a scheduler or an agent that doesn't run
+    /// Start a stopped scheduler or node agent
     #[command(after_help = START_EXAMPLES)]
     Start {
-        /// The scheduler or node, for instance scheduler-2 or node-1
+        /// Scheduler or node name, such as scheduler-2 or node-1
         name: String,
     },
-    /// Disconnect a scheduler or node from the others
+    /// Disconnect a scheduler or node from the cluster network
     #[command(after_help = CUT_EXAMPLES)]
     Cut {
-        /// The scheduler or node, for instance scheduler-2 or node-1
+        /// Scheduler or node name, such as scheduler-2 or node-1
         name: String,
     },
-    /// Connect a scheduler or node that was cut off
+    /// Reconnect a scheduler or node to the cluster network
     #[command(after_help = CUT_EXAMPLES)]
     Join {
-        /// The scheduler or node, for instance scheduler-2 or node-1
+        /// Scheduler or node name, such as scheduler-2 or node-1
         name: String,
     },
-    /// Have published ports answer at localhost. `up` starts this
+    /// Forward published ports to localhost (started by `up`)
     #[command(hide = true, after_help = "Examples:\n  clusterctl local ports")]
     Ports,
-    /// Run a command on a scheduler or node, in its namespaces
+    /// Run a command in the namespaces of a scheduler or node
     #[command(after_help = EXEC_EXAMPLES)]
     Exec {
-        /// The scheduler or node, or client
+        /// Scheduler or node name, or `client`
         name: String,
-        /// The command and its arguments
+        /// Command to run, with its arguments
         #[arg(required = true, trailing_var_arg = true)]
         command: Vec<OsString>,
     },
 }
 
-/// The arguments of `local up`.
 #[derive(Debug, clap::Args)]
 struct UpArgs {
-    /// How many schedulers; 3 if not given
+    /// Number of schedulers (default: 3)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_SCHEDULERS)))]
     schedulers: Option<u8>,
-    /// How many nodes; 3 if not given
+    /// Number of nodes (default: 3)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u8>,
-    /// How many hollow nodes to add. Schedulers treat a hollow node like any other, but it runs nothing. Workloads for hollow nodes use any image that you have imported
+    /// Number of hollow nodes. Schedulers treat them as real nodes, but they run no containers. Their
+    /// workloads can use any imported image
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=20_000))]
     hollow: Option<u32>,
-    /// The CPU that the tasks of each node are limited to together; 2 if not given
+    /// Total CPU limit for the tasks on each node (default: 2)
     #[arg(long, value_name = "QUANTITY")]
     node_cpu: Option<dray_model::CpuMillis>,
-    /// The memory that the tasks of each node are limited to together; 4Gi if not given
+    /// Total memory limit for the tasks on each node (default: 4Gi)
     #[arg(long, value_name = "QUANTITY")]
     node_memory: Option<dray_model::MemoryBytes>,
-    /// Label for one node; may be given several times
+    /// Set a label on a node (repeatable)
     #[arg(long, value_name = "NODE:KEY=VALUE", value_parser = parse_label)]
     label: Vec<(u8, String, String)>,
-    /// Setting in the section `timing` of the schedulers' configuration; may be given several times
+    /// Override a setting in the `timing` section of the scheduler configuration (repeatable)
     #[arg(long, value_name = "KEY=NUMBER", value_parser = parse_timing)]
     timing: Vec<(String, u64)>,
-    /// Keep the cluster apart from the network of this machine: its tasks don't reach the internet, and their published ports don't answer at localhost
+    /// Isolate the cluster from the host network: no internet access, and no published ports on localhost
     #[arg(long)]
     isolated: bool,
-    /// How long to wait until everything is ready
+    /// Time to wait for the cluster to become ready
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
 
-/// Runs a command of `local`.
+/// Runs a `clusterctl local` subcommand.
 pub(crate) async fn run(args: &Args, out: &mut Out) -> Result<ExitCode> {
     let dir = &args.dir;
     if !matches!(args.command, Command::Status { .. }) {
@@ -173,7 +196,7 @@ pub(crate) async fn run(args: &Args, out: &mut Out) -> Result<ExitCode> {
         Command::Up(up) => bring_up(dir, &up.wish(), up.wait, out).await?,
         Command::AddNode => {
             let nodes = existing(dir)?.layout().nodes;
-            ensure!(nodes < MAX_NODES, "a local cluster has at most {MAX_NODES} nodes");
+            ensure!(nodes < MAX_NODES, "cannot add a node: a local cluster is limited to {MAX_NODES} nodes");
             bring_up(dir, &Wish { nodes: Some(nodes + 1), ..Wish::default() }, Duration::from_secs(60), out)
                 .await?;
         }
@@ -209,11 +232,11 @@ async fn bring_up(dir: &Path, wish: &Wish, timeout: Duration, out: &mut Out) -> 
     let programs = Programs::beside_this_one()?;
     if wish.labels.is_some() && Cluster::open(dir)?.is_some() {
         out.warning(
-            "--label counts from an agent's next start on; `clusterctl label node` changes a label at once",
+            "--label takes effect when the agent restarts; use `clusterctl label node` to change a label immediately",
         );
     }
     if (wish.cpu.is_some() || wish.memory.is_some()) && Cluster::open(dir)?.is_some() {
-        out.warning("--node-cpu and --node-memory count from an agent's next start on");
+        out.warning("--node-cpu and --node-memory take effect when the agents restart");
     }
     let mut waiting = Waiting::new(out);
     let mut say = |text| waiting.say(out, text);
@@ -222,7 +245,7 @@ async fn bring_up(dir: &Path, wish: &Wish, timeout: Duration, out: &mut Out) -> 
         cluster.until_ready(timeout, &mut say).await.map(|()| cluster)
     };
     let cluster =
-        up.await.context("the cluster did not come up (`clusterctl local down` removes what was made)")?;
+        up.await.context("failed to start the local cluster (run `clusterctl local down` to clean up)")?;
     drop(waiting);
     let Layout { dir, schedulers, nodes } = cluster.layout();
     let (schedulers, nodes) = (count(schedulers, "scheduler"), count(nodes, "node"));
@@ -235,25 +258,26 @@ fn take_down(dir: &Path, keep_data: bool, out: &mut Out) -> Result<()> {
     let mut waiting = Waiting::new(out);
     let leave = if keep_data { Leave::Data } else { Leave::Nothing };
     dray_local::take_down(dir, leave, &mut |text| waiting.say(out, format!("removing {text}")))
-        .context("some of the cluster is left; run `clusterctl local down` again")
+        .context("failed to fully remove the local cluster; run `clusterctl local down` again")
 }
 
-/// Replaces this process by the command. Returns only if that fails.
+/// Replaces this process with the command, inside the member's namespaces. Returns only on failure.
 fn exec(cluster: &Cluster, member: Member, command: &[OsString]) -> Result<()> {
-    let [program, arguments @ ..] = command else { bail!("no command was given") };
+    let [program, arguments @ ..] = command else { bail!("a command is required") };
     let here = std::env::current_dir();
     cluster.inside(member, || {
-        // Entering a node's mounts leads to `/`. The command starts there if the node lacks the caller's directory.
+        // Entering the mount namespace resets the working directory to `/`. Stay there if the caller's
+        // directory doesn't exist on the node.
         let _ = here.and_then(std::env::set_current_dir);
         let failed = std::process::Command::new(program).args(arguments).exec();
-        Err(failed).with_context(|| format!("run {}", program.display()))
+        Err(failed).with_context(|| format!("failed to run {}", program.display()))
     })
 }
 
-/// The cluster that must be in this directory.
+/// Opens the local cluster in `dir`, failing if there is none.
 fn existing(dir: &Path) -> Result<Cluster> {
     let missing =
-        || format!("there is no local cluster in {}; start one with `clusterctl local up`", dir.display());
+        || format!("no local cluster found in {}; run `clusterctl local up` to start one", dir.display());
     Cluster::open(dir)?.with_context(missing)
 }
 
@@ -261,12 +285,12 @@ fn member(cluster: &Cluster, name: &str) -> Result<Member> {
     let members = cluster.layout().members();
     let known = || members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let found = Member::parse(name).filter(|member| members.contains(member));
-    found.with_context(|| format!("there is no {name:?}; there are {}", known()))
+    found.with_context(|| format!("{name:?} not found in the local cluster; valid names: {}", known()))
 }
 
 fn require_root() -> Result<()> {
     let root = nix::unistd::geteuid().is_root();
-    ensure!(root, "a local cluster is made of namespaces, mounts and cgroups, which takes root: try sudo");
+    ensure!(root, "a local cluster requires root to manage namespaces, mounts and cgroups; try sudo");
     Ok(())
 }
 
@@ -286,15 +310,15 @@ impl UpArgs {
     }
 }
 
-/// Reads a signal: `KILL`, `SIGKILL` or `9`.
+/// Parses a signal name or number: `KILL`, `SIGKILL` or `9`.
 fn parse_signal(text: &str) -> Result<Signal, String> {
     let upper = text.to_uppercase();
     let name = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
     let by_number = || Signal::try_from(text.parse::<i32>().ok()?).ok();
-    name.parse().ok().or_else(by_number).ok_or_else(|| "not a signal's name or number".to_owned())
+    name.parse().ok().or_else(by_number).ok_or_else(|| "must be a signal name or number".to_owned())
 }
 
-/// Reads a node's number and its label: `node-1:disk=ssd`.
+/// Parses a `--label` value such as `node-1:disk=ssd` into the node number, key and value.
 fn parse_label(text: &str) -> Result<(u8, String, String), String> {
     let parsed = || {
         let (node, label) = text.split_once(':')?;
@@ -302,17 +326,17 @@ fn parse_label(text: &str) -> Result<(u8, String, String), String> {
         let node = Member::parse(node).filter(|member| member.role == Role::Node)?;
         Some((node.number, key.to_owned(), value.to_owned()))
     };
-    parsed().ok_or_else(|| "write NODE:KEY=VALUE, for instance node-1:disk=ssd".to_owned())
+    parsed().ok_or_else(|| "must be NODE:KEY=VALUE, such as node-1:disk=ssd".to_owned())
 }
 
-/// Reads a setting of the section `timing`: `tick_ms=20`.
+/// Parses a `--timing` value such as `tick_ms=20`.
 fn parse_timing(text: &str) -> Result<(String, u64), String> {
     let parsed = || {
         let (key, value) = text.split_once('=')?;
         let plain = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
         Some((key.to_owned(), value.parse().ok().filter(|_| plain)?))
     };
-    parsed().ok_or_else(|| "write KEY=NUMBER, for instance tick_ms=20".to_owned())
+    parsed().ok_or_else(|| "must be KEY=NUMBER, such as tick_ms=20".to_owned())
 }
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! `logs`: prints what the containers of tasks have written. `logs -f` continues when the
-//! task moves to another node, and when the scheduler that sends the log is lost.
+//! `logs`: prints container logs. `logs -f` continues across migrations and scheduler failures.
 
 mod lines;
 
@@ -19,58 +18,70 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tonic::{Code, Status, Streaming};
 
-/// How long to wait before a log that has ended is asked for again.
+/// Delay before reopening a log stream that has closed.
 const PAUSE: Duration = Duration::from_millis(300);
 
 const EXAMPLES: &str = "\
 Examples:
+  # Print the logs of a task
   clusterctl logs redis-0
+
+  # Print the last 20 lines and follow the logs
   clusterctl logs -f redis-0 --tail 20
+
+  # Print the last 10 minutes with timestamps
   clusterctl logs redis-0 --since 10m --timestamps
-  clusterctl logs redis-0 --previous        the log of the container before its last restart
-  clusterctl logs site-0 -c writer          the log of one of several containers
-  clusterctl logs shop                      the logs of all tasks of this workload
-  clusterctl logs -f -l app=shop            the logs of all tasks with this label
 
-What the container wrote to standard error goes to standard error: add 2>&1 to search all of it.
-A pipe or a file gets the bytes as they were written. A terminal gets colours, and shows other
-control characters as \\x1b; add `2>&1 | cat` if you trust them.
+  # Print the logs from before the last restart
+  clusterctl logs redis-0 --previous
 
-The log of a task moves with it. `logs -f` continues on the new node. It follows the tasks that
-exist when it begins, and picks up no new ones. An unfinished line may show only when it ends.";
+  # Print the logs of a specific container
+  clusterctl logs site-0 -c writer
 
-/// The arguments of `logs`.
+  # Print the logs of all tasks of a workload
+  clusterctl logs shop
+
+  # Follow the logs of all tasks with a label
+  clusterctl logs -f -l app=shop
+
+The container's stderr is written to stderr; add 2>&1 to search both streams. Pipes and files
+receive the raw bytes. On a terminal, colors are kept and other control characters are escaped
+(\\x1b); if you trust the output, add `2>&1 | cat` to pass them through.
+
+Logs migrate with their task, and `logs -f` continues on the new node. Only tasks that exist when
+the command starts are followed. A partial line may not appear until it is complete.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The task, or a workload
+    /// Task or workload name
     #[arg(value_name = "TASK", required_unless_present = "selector")]
     task: Option<String>,
-    /// The tasks with these labels: key=value, key!=value, key, !key, joined by commas
+    /// Label selector: a comma-separated list of key=value, key!=value, key or !key
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "task")]
     selector: Option<String>,
-    /// The container, if the task has several [default: the main container]
+    /// Container name, for multi-container tasks (default: the main container)
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
-    /// Wait for more lines, and print them
+    /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Print only the last N lines
+    /// Number of lines to show from the end of the logs
     #[arg(long, value_name = "N")]
     tail: Option<u64>,
-    /// Print only lines that are younger than this: 30s, 10m, 2h
+    /// Only show logs newer than a relative duration, such as 30s, 10m or 2h
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     since: Option<Duration>,
-    /// Print the time before each line
+    /// Prefix each line with a timestamp
     #[arg(short, long)]
     timestamps: bool,
-    /// Print the log of the container before its last restart
+    /// Print the logs of the previous instance of a restarted container
     #[arg(short, long, conflicts_with = "follow")]
     previous: bool,
 }
 
 impl Args {
-    /// All that a task prints, until it ends.
+    /// Returns the arguments equivalent to `logs -f TASK`.
     pub(super) fn follow(task: String) -> Args {
         Args {
             task: Some(task),
@@ -85,7 +96,7 @@ impl Args {
     }
 }
 
-/// Runs `logs`. Lines that the container wrote to standard error go to standard error.
+/// Runs `clusterctl logs`. The container's stderr is written to stderr.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let out = RefCell::new(out);
     let tasks = match &args.task {
@@ -96,7 +107,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         Reading::new(args, task.clone(), client, &out).run().await?;
         return Ok(ExitCode::SUCCESS);
     }
-    // Logs that have an end come one after the other.
+    // Without `--follow`, print the logs one after another instead of interleaving them.
     let at_once = if args.follow { tasks.len() } else { 1 };
     let logs = tasks.into_iter().map(|name| {
         let prefix = format!("[{name}] ");
@@ -109,38 +120,38 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
 async fn labelled(client: &Client, selector: &str) -> anyhow::Result<Vec<String>> {
     let tasks = object::list(client, Kind::Task, selector).await?;
     if tasks.is_empty() {
-        return Err(Usage(format!("there is no task with labels {selector}")).into());
+        return Err(Usage(format!("no tasks match the selector {selector}")).into());
     }
     Ok(tasks.iter().map(|task| task.name()).collect())
 }
 
-/// A task, or all tasks of a workload.
+/// Resolves a name to a single task, or to all tasks of a workload.
 async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>> {
     if name.parse::<TaskId>().is_ok() {
         return Ok(vec![name.to_owned()]);
     }
-    // An error if there is no such workload.
+    // Fails with "not found" if the workload doesn't exist.
     object::get(client, Kind::Workload, name).await?;
     let theirs: Vec<String> = object::tasks_of(client, name).await?.into_iter().map(|task| task.id).collect();
     anyhow::ensure!(
         !theirs.is_empty(),
-        "workload/{name} has no task; `clusterctl rollout history {name}` says why the last one failed"
+        "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the last one failed"
     );
     Ok(theirs)
 }
 
-/// The log of one task that is being printed.
+/// Streams the log of one task to the output.
 struct Reading<'a> {
     args: &'a Args,
     client: &'a Client,
     out: &'a RefCell<&'a mut Out>,
-    /// What to print before each line.
+    /// Printed before each line.
     prefix: String,
     /// The request for the next lines.
     request: LogsRequest,
-    /// Used if something is printed before each line.
+    /// Reassembles complete lines when a prefix or timestamp must be added.
     lines: Lines,
-    /// The streams on which a part of a line was printed last.
+    /// The streams whose last output was an incomplete line.
     unended: BTreeSet<Stream>,
 }
 
@@ -166,7 +177,7 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// Prints the log, or a warning if it can't be read. Returns whether it could be read.
+    /// Prints the log, or a warning if it can't be fetched. Returns whether it was fetched.
     async fn run_or_say_why(self) -> anyhow::Result<bool> {
         let (out, task) = (self.out, self.request.task.clone());
         match self.run().await {
@@ -181,7 +192,7 @@ impl<'a> Reading<'a> {
     async fn run(mut self) -> anyhow::Result<()> {
         let copied = self.copy_all().await;
         std::mem::take(&mut self.lines).rest().try_for_each(|line| self.print_line(&line))?;
-        // The shell's prompt gets a line of its own.
+        // Add a newline so that the shell prompt starts on its own line.
         if let Some(stream) = self.unended.into_iter().find(|stream| is_terminal(*stream)) {
             self.out.borrow_mut().log(stream, b"\n")?;
         }
@@ -195,7 +206,7 @@ impl<'a> Reading<'a> {
             let open = async |channel| TasksClient::new(channel).logs(self.request.clone()).await;
             match self.client.call_with(patience, Some(ATTEMPT), open).await {
                 Ok(stream) => self.copy(stream).await?,
-                // The task may be between two nodes.
+                // The task may be migrating between nodes.
                 Err(error @ CallError::Refused(_)) if self.args.follow && patience == Patience::Long => {
                     waiting.say(&mut self.out.borrow_mut(), &error.to_string());
                 }
@@ -209,7 +220,7 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// Prints a stream until it ends. A stream that breaks is an error only without `-f`.
+    /// Prints a log stream until it closes. With `-f`, a retryable stream error isn't a failure.
     async fn copy(&mut self, mut stream: Streaming<LogsResponse>) -> anyhow::Result<()> {
         loop {
             let response = match stream.message().await {
@@ -219,7 +230,7 @@ impl<'a> Reading<'a> {
                 Err(status) => return Err(CallError::Refused(status.into()).into()),
             };
             response.lines.iter().try_for_each(|line| self.print(line))?;
-            // The next stream begins where this one ends.
+            // Resume the next stream where this one left off.
             let after = response.read.or(self.request.after);
             self.request = LogsRequest { after, tail_lines: None, since_ms: None, ..self.request.clone() };
         }
@@ -245,7 +256,7 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// Reads a log to its end, and gives each line to `each`.
+/// Reads a log to its end, calling `each` for every line.
 pub(super) async fn read(
     client: &Client,
     request: LogsRequest,
@@ -262,7 +273,7 @@ pub(super) async fn read(
     Ok(())
 }
 
-/// Whether a task has ended and will write nothing more.
+/// Whether a task has exited, stopped or been deleted, so that its log is complete.
 async fn ended(client: &Client, task: &str) -> Result<bool, CallError> {
     let has_ended = |task: &Task| matches!(task.phase(), TaskPhase::Exited | TaskPhase::Stopped);
     match object::get(client, Kind::Task, task).await {
@@ -272,7 +283,7 @@ async fn ended(client: &Client, task: &str) -> Result<bool, CallError> {
     }
 }
 
-/// Says why nothing is printed; the same reason only once.
+/// Prints why the log is unavailable, suppressing repeats of the same reason.
 #[derive(Debug, Default)]
 struct Waiting(String);
 

@@ -1,4 +1,4 @@
-//! `migrate` moves running tasks to other nodes, `cancel` cancels such a move.
+//! `migrate` and `cancel`: start and cancel live migrations of running tasks.
 
 mod aborted;
 mod begin;
@@ -24,49 +24,61 @@ use tonic::Status;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl migrate redis-0 --to node-2 --wait    move a task, and show each phase
-  clusterctl migrate redis-0                       let the scheduler choose the node
+  # Migrate a task to node-2 and show its progress
+  clusterctl migrate redis-0 --to node-2 --wait
+
+  # Let the scheduler choose the target node
+  clusterctl migrate redis-0
+
+  # Check for blockers and estimate the freeze time
   clusterctl migrate redis-0 --to node-2 --dry-run
-                                                   check whether the task can move, and how long it would pause
-  clusterctl migrate web-0 db-0 --group --wait     move both tasks together, or none of them
+
+  # Migrate tasks as a group: either all of them migrate or none does
+  clusterctl migrate web-0 db-0 --group --wait
   clusterctl migrate -l app=shop --group --to node-2
+
+  # Use pre-copy and aim for at most 50ms of downtime
   clusterctl migrate redis-0 --mode precopy --downtime-budget 50ms
+
+  # Copy at up to 50Mi per second, and force the migration after 30 minutes
   clusterctl migrate redis-0 --copy-timeout 30m --on-timeout force --bandwidth 50Mi
+
+  # Print the result as JSON
   clusterctl migrate redis-0 --to node-2 --wait -o json
 
-The flags --mode, --downtime-budget, --copy-timeout, --on-timeout and --bandwidth override the
-`migration` settings of the workload for this move. docs/migration.md explains them.
+--mode, --downtime-budget, --copy-timeout, --on-timeout and --bandwidth override the workload's
+`migration` settings for this migration. See docs/migration.md.
 
-Each node takes part in a few moves at a time, so a migration may have to wait for its turn.
-`clusterctl get migrations -w` shows all migrations. `clusterctl cancel` cancels one.
+Each node handles a limited number of concurrent migrations, so a migration may be queued. Use
+`clusterctl get migrations -w` to watch migrations and `clusterctl cancel` to cancel one.
 
-If you name several tasks without --group, each moves by itself. If one is refused, the others move
-all the same, and the exit code is 1.
+Without --group, tasks are migrated independently. If a migration is rejected, the others still
+start and the exit code is 1.
 
-With --wait, the exit code is 1 if a migration was aborted; the task then runs on its old node.
-Ctrl-C only ends the waiting; the migration continues.";
+With --wait, the exit code is 1 if a migration is aborted; the task then keeps running on its source
+node. Ctrl-C only stops waiting; the migration continues.";
 
-/// The arguments of `migrate`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The tasks
+    /// Tasks to migrate
     #[arg(value_name = "TASK", required_unless_present = "selector")]
     tasks: Vec<String>,
-    /// Move the running tasks with these labels: key=value, key!=value, key, !key, 'key in (a,b)', separated by commas
+    /// Migrate the running tasks that match a label selector: a comma-separated list of key=value,
+    /// key!=value, key, !key or 'key in (a,b)'
     #[arg(short = 'l', long, value_name = "LABELS", conflicts_with = "tasks")]
     selector: Option<String>,
-    /// The node to move to; if not given, the scheduler chooses one
+    /// Target node (default: chosen by the scheduler)
     #[arg(long, value_name = "NODE", default_value = "", hide_default_value = true)]
     to: String,
-    /// Move all tasks together, or none of them
+    /// Migrate the tasks as a group: either all of them migrate or none does
     #[arg(short, long)]
     group: bool,
     #[command(flatten)]
     terms: TermsArgs,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Check whether the tasks can move, and how long they would pause; change nothing
+    /// Check for blockers and estimate the freeze time without migrating
     #[arg(long)]
     dry_run: bool,
     /// Output format
@@ -77,65 +89,67 @@ pub(crate) struct Args {
 /// The flags that override a workload's `migration` settings.
 #[derive(Debug, clap::Args)]
 struct TermsArgs {
-    /// How to copy the memory
+    /// Memory transfer mode
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// How long the task may pause; it is frozen when a shorter pause is expected: 50ms, 1s
+    /// Target downtime, such as 50ms or 1s. The task is frozen once the estimated freeze time is below this
     #[arg(long, value_name = "DURATION", value_parser = some_time)]
     downtime_budget: Option<Duration>,
-    /// How long copying may take before the pause: 30s, 10m
+    /// Maximum time to spend copying before the freeze, such as 30s or 10m
     #[arg(long, value_name = "DURATION", value_parser = some_time)]
     copy_timeout: Option<Duration>,
-    /// What to do if copying takes longer
+    /// Action to take when --copy-timeout expires
     #[arg(long, value_enum)]
     on_timeout: Option<OnTimeout>,
-    /// How many bytes per second to send at most while the task runs: 50Mi
+    /// Bandwidth limit in bytes per second while the task is running, such as 50Mi
     #[arg(long, value_name = "BYTES", value_parser = some_bandwidth)]
     bandwidth: Option<MemoryBytes>,
-    /// What to compare between the nodes before the migration commits
+    /// What to verify on the target node before the migration commits
     #[arg(long, value_enum)]
     verify: Option<Verification>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Verification {
-    /// The kernel's state of the processes
+    /// Compare the kernel state of the processes
     State,
-    /// Also checksums of all memory, files and volumes; the task is frozen while both nodes read them
+    /// Also compare checksums of all memory, files and volumes. The task stays frozen while both nodes read
+    /// them
     Contents,
 }
 
-/// Reads a time of at least 1 ms. In a request, zero means that the workload's own setting counts.
+/// Parses a duration of at least 1 ms. Zero is rejected because in a request it means "use the workload's
+/// setting".
 fn some_time(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if time.as_millis() == 0 { Err("use 1ms or more".into()) } else { Ok(time) }
+    if time.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
 }
 
 fn some_bandwidth(text: &str) -> Result<MemoryBytes, String> {
     let bandwidth: MemoryBytes = text.parse().map_err(|error: QuantityError| error.to_string())?;
-    if bandwidth.0 < BANDWIDTH_MIN { Err("use 1Mi or more".into()) } else { Ok(bandwidth) }
+    if bandwidth.0 < BANDWIDTH_MIN { Err("must be at least 1Mi".into()) } else { Ok(bandwidth) }
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Mode {
-    /// Choose the best mode that both nodes can do
+    /// Use the best mode that both nodes support
     Auto,
-    /// Copy while the task runs, then pause it for the rest
+    /// Copy memory while the task runs, then freeze it to copy the remainder
     Precopy,
-    /// Pause the task while everything is copied
+    /// Freeze the task while all memory is copied
     Stopcopy,
-    /// Copy once, move the task, and fetch the rest while it runs on the target. If the
-    /// source is lost before all is fetched, the task loses its memory and is restarted
+    /// Copy memory once, resume the task on the target, then fetch the remaining pages. If the source fails
+    /// before they are all fetched, the task loses its memory and is restarted
     Postcopy,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum OnTimeout {
-    /// Cancel the migration; the task stays on its node
+    /// Cancel the migration, leaving the task on its current node
     Cancel,
-    /// Pause the task for as long as copying the rest takes
+    /// Freeze the task for as long as it takes to copy the remainder
     Force,
-    /// Move the task, and fetch the rest while it runs on the target: see --mode
+    /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see --mode)
     Postcopy,
 }
 
@@ -171,7 +185,7 @@ impl TermsArgs {
     }
 }
 
-/// Replaces the names of fields in a refusal by those of the flags that set them.
+/// Rewrites the field names in a validation error to the flags that set them.
 fn by_flag(error: CallError) -> CallError {
     let CallError::Refused(Refusal(status)) = &error else { return error };
     let named = details(status).violations.into_iter();
@@ -199,25 +213,23 @@ const CANCEL_EXAMPLES: &str = "\
 Examples:
   clusterctl cancel m-3
 
-The task of a cancelled migration stays on its node. A migration can be cancelled until it is
-committed, also while it waits for its turn. If the migration belongs to a group, all migrations of
-the group are cancelled.";
+The task stays on its current node. A migration can be canceled at any time before it commits,
+including while it is queued. Canceling a migration in a group cancels the whole group.";
 
-/// The arguments of `cancel`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = CANCEL_EXAMPLES)]
 pub(crate) struct CancelArgs {
-    /// The migration
+    /// Migration to cancel
     #[arg(value_name = "MIGRATION")]
     migration: String,
 }
 
-/// Runs `migrate`.
+/// Runs `clusterctl migrate`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let target = bare(Kind::Node, &args.to)?;
     let tasks = tasks(args, &target, client).await?;
     if tasks.is_empty() {
-        out.note(format_args!("all of these tasks run on {target} already"));
+        out.note(format_args!("all selected tasks are already running on {target}"));
         return show(args, Vec::new(), out);
     }
     if args.dry_run {
@@ -243,14 +255,14 @@ async fn follow_or_show(
     }
     if !quiet {
         for migration in &migrations {
-            let begun = if args.wait.is_enabled() { "" } else { " begun" };
+            let begun = if args.wait.is_enabled() { "" } else { " started" };
             out.line(format_args!("migration/{}{begun}: {}", migration.name, path(migration)))?;
         }
     }
     if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
 }
 
-/// Shows the progress of migrations to their end, and then the results.
+/// Shows the progress of migrations until they finish, then prints the results.
 async fn follow(
     args: &Args,
     begun: &[Migration],
@@ -274,7 +286,8 @@ fn show(args: &Args, migrations: Vec<Migration>, out: &mut Out) -> anyhow::Resul
     Ok(ExitCode::SUCCESS)
 }
 
-/// The names of the tasks to move. With labels, these are the tasks that run on other nodes than the target.
+/// Returns the names of the tasks to migrate. A selector matches only running tasks that aren't already on
+/// the target.
 async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
         return Ok(args.tasks.iter().map(|task| bare(Kind::Task, task)).collect::<Result<_, _>>()?);
@@ -282,30 +295,30 @@ async fn tasks(args: &Args, target: &str, client: &Client) -> anyhow::Result<Vec
     let mut running = object::list(client, Kind::Task, selector).await?;
     running.retain(|object| matches!(object, Object::Task(task) if task.phase() == wire::TaskPhase::Running));
     if running.is_empty() {
-        return Err(Usage(format!("no task with labels {selector} runs")).into());
+        return Err(Usage(format!("no running tasks match the selector {selector}")).into());
     }
     let elsewhere = |object: &Object| matches!(object, Object::Task(task) if task.node != target);
     Ok(running.iter().filter(|object| elsewhere(object)).map(|object| object.name()).collect())
 }
 
-/// Says what a migration moves: `redis-0 from node-1 to node-2`.
+/// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.
 fn path(migration: &Migration) -> String {
     let group = if migration.group.is_empty() { String::new() } else { format!(" in {}", migration.group) };
     format!("{} from {} to {}{group}", migration.task, migration.source, migration.target)
 }
 
-/// Runs `cancel`.
+/// Runs `clusterctl cancel`.
 pub(crate) async fn cancel(args: &CancelArgs, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let request =
         CancelMigrationRequest { name: bare(Kind::Migration, &args.migration)?, request_id: request_id() };
     let cancel = async |channel| MigrationsClient::new(channel).cancel(request.clone()).await;
     let migration = client.call(cancel).await?;
     out.line(format_args!(
-        "migration/{} cancelled; {} stays on {}",
+        "migration/{} canceled; {} stays on {}",
         migration.name, migration.task, migration.source
     ))?;
     if !migration.group.is_empty() {
-        out.note(format_args!("all other migrations of {} are cancelled, too", migration.group));
+        out.note(format_args!("the other migrations in group {} were also canceled", migration.group));
     }
     Ok(ExitCode::SUCCESS)
 }

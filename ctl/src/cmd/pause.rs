@@ -1,4 +1,4 @@
-//! `pause` and `unpause`: freeze all processes of tasks, and let them run again.
+//! `pause` and `unpause`: freeze and thaw all processes of tasks.
 
 use super::wait::until;
 use super::{request_id, style};
@@ -16,15 +16,15 @@ Examples:
   clusterctl pause web-0 web-1
   clusterctl unpause web-0 web-1
 
-A paused task keeps its memory and its connections, and uses no processor. It isn't ready, so its
-workload's name leads to other tasks, and it isn't probed. It doesn't move: a drain waits for it.
-The pause ends when the task is stopped, replaced or started again.";
+A paused task keeps its memory and connections but uses no CPU. It is not ready, so its workload's
+name resolves to other tasks, and its health checks are suspended. It cannot be migrated, so a drain
+waits for it. Stopping, replacing or restarting a task also clears the pause.";
 
-/// The arguments of `pause` and `unpause`.
+/// Arguments shared by `pause` and `unpause`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The tasks
+    /// Task names
     #[arg(required = true, value_name = "TASK")]
     tasks: Vec<String>,
     /// Output format
@@ -32,7 +32,7 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// Runs `pause` or `unpause`.
+/// Runs `clusterctl pause` or `clusterctl unpause`.
 pub(crate) async fn run(
     args: &Args,
     paused: bool,
@@ -53,16 +53,16 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Pauses or unpauses a task, and waits until its node has done that.
+/// Pauses or unpauses a task, and waits until its node has applied the change.
 pub(super) async fn set(client: &Client, name: &str, paused: bool, out: &mut Out) -> anyhow::Result<Task> {
     let request =
         PauseTaskRequest { name: name.into(), paused, request_id: request_id(), validate_only: false };
     let task = client.call(async |channel| TasksClient::new(channel).pause(request.clone()).await).await?;
     let judge = |_: &Task, now: Option<&Task>| {
-        let now = now.with_context(|| format!("{name} was removed meanwhile"))?;
+        let now = now.with_context(|| format!("task {name} was deleted while waiting"))?;
         ensure!(
             now.pause_wanted == paused,
-            "{name} has ended meanwhile, or somebody else has paused or unpaused it"
+            "task {name} has exited, or was paused or unpaused by another request"
         );
         Ok((now.paused == paused).then(|| now.clone()))
     };
@@ -70,5 +70,5 @@ pub(super) async fn set(client: &Client, name: &str, paused: bool, out: &mut Out
         until(client, &[task], judge, out).await
     })
     .await?;
-    done.pop().context("no task was watched")
+    done.pop().context("the watch returned no task")
 }

@@ -1,4 +1,4 @@
-//! `port-forward`: ports of this machine that lead to ports of a task or workload.
+//! `port-forward`: forwards local ports to a task or workload.
 
 use crate::client::Client;
 use crate::error::Usage;
@@ -16,30 +16,33 @@ use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl port-forward shop 8080:80       http://localhost:8080 is port 80 of a task of shop that is ready
-  clusterctl port-forward redis-0 6379       the same port here and there
+  # Forward local port 8080 to port 80 of a ready task of the workload shop
+  clusterctl port-forward shop 8080:80
+
+  # Forward local port 6379 to the same port of a task
+  clusterctl port-forward redis-0 6379
+
+  # Listen on all addresses, so that other machines can connect
   clusterctl port-forward shop 80 443 --address 0.0.0.0
-                                             let other machines use it, too
 
-Each new connection goes to a task that is ready. Open connections go on when the task moves.
-Ctrl-C ends it.";
+Each new connection goes to a ready task. Open connections survive a migration of the task. Press
+Ctrl-C to stop forwarding.";
 
-/// The arguments of `port-forward`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The task or workload
+    /// Task or workload name
     #[arg(value_name = "TARGET")]
     target: String,
-    /// The ports: PORT, or LOCAL:PORT
+    /// Ports to forward, as PORT or LOCAL:PORT
     #[arg(required = true, value_name = "PORT")]
     ports: Vec<Pair>,
-    /// Listen at this address of this machine
+    /// Local address to listen on
     #[arg(long, default_value = "127.0.0.1")]
     address: IpAddr,
 }
 
-/// A port of this machine, and where it leads.
+/// A local port and the task port that it is forwarded to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Pair {
     here: u16,
@@ -50,7 +53,7 @@ impl FromStr for Pair {
     type Err = String;
     fn from_str(text: &str) -> Result<Pair, String> {
         let port = |text: &str| match text.parse() {
-            Ok(0) | Err(_) => Err(format!("{text:?} is not a port; write PORT or LOCAL:PORT")),
+            Ok(0) | Err(_) => Err(format!("invalid port {text:?}: expected PORT or LOCAL:PORT, each from 1 to 65535")),
             Ok(port) => Ok(port),
         };
         let (here, there) = text.split_once(':').unwrap_or((text, text));
@@ -58,16 +61,16 @@ impl FromStr for Pair {
     }
 }
 
-/// The name that a scheduler looks up.
+/// Strips the optional kind prefix from a target, returning the task or workload name.
 fn named(target: &str) -> anyhow::Result<String> {
     let Target { kind, names } = Target::parse_of(Kind::Workload, &[target.to_owned()])?;
     match (kind, names.into_iter().next()) {
         (Kind::Workload | Kind::Task, Some(name)) => Ok(name),
-        _ => Err(Usage(format!("{target:?} is no task and no workload")).into()),
+        _ => Err(Usage(format!("invalid target {target:?}: must be a task or workload")).into()),
     }
 }
 
-/// Runs `port-forward` until Ctrl-C.
+/// Runs `clusterctl port-forward` until Ctrl-C.
 pub(crate) async fn run(args: &Args, client: Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let (to, client) = (named(&args.target)?, Rc::new(client));
     check(&client, &to).await?;
@@ -77,31 +80,31 @@ pub(crate) async fn run(args: &Args, client: Client, out: &mut Out) -> anyhow::R
         let in_use = || {
             let Pair { here, there } = pair;
             format!(
-                "listen on port {here} of {}; choose another one, such as {}:{there}",
+                "failed to listen on port {here} of {}; try another local port, such as {}:{there}",
                 args.address,
                 here ^ 1
             )
         };
         let listener = listener.with_context(in_use)?;
-        out.line(format!("{}:{} leads to port {} of {to}", args.address, pair.here, pair.there))?;
+        out.line(format!("Forwarding from {}:{} -> {to}:{}", args.address, pair.here, pair.there))?;
         connections.spawn_local(serve(listener, client.clone(), to.clone(), pair.there));
     }
-    // Ending the process closes all connections.
+    // Exiting the process closes all connections.
     connections.run_until(tokio::signal::ctrl_c()).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Refuses a name that nobody has, before somebody waits for an answer.
+/// Checks that the target exists, so that a typo fails at startup rather than on the first connection.
 async fn check(client: &Client, to: &str) -> anyhow::Result<()> {
     for kind in [Kind::Workload, Kind::Task] {
         match object::get(client, kind, to).await {
             Ok(_) => return Ok(()),
-            // As a name of that kind it is unknown, or can't be one.
+            // The name doesn't exist, or isn't valid, for this kind.
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::InvalidArgument)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    anyhow::bail!("there is no workload and no task {to}")
+    anyhow::bail!("workload or task {to} not found")
 }
 
 async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16) {
@@ -110,7 +113,7 @@ async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16)
         spawn_local(async move {
             match Line::open(&client, &to, port).await {
                 Ok(line) => line.join(stream).await,
-                Err(error) => eprintln!("port {port} of {to}: {:#}", anyhow::Error::from(error)),
+                Err(error) => eprintln!("failed to connect to port {port} of {to}: {:#}", anyhow::Error::from(error)),
             }
         });
     }

@@ -1,4 +1,4 @@
-//! `proxy`: a SOCKS server by which programs on this machine reach all tasks and workloads by name (RFC 1928).
+//! `proxy`: a SOCKS5 server (RFC 1928) through which local applications reach tasks and workloads by name.
 
 use crate::client::Client;
 use crate::output::Out;
@@ -15,27 +15,31 @@ use tokio::task::{LocalSet, spawn_local};
 
 const EXAMPLES: &str = "\
 Examples:
+  # Start the proxy in the background
   clusterctl proxy &
+
+  # Connect to the workload shop through the proxy
   curl --proxy socks5h://localhost:1080 http://shop/
-  ALL_PROXY=socks5h://localhost:1080 some-program
   chromium --proxy-server=socks5://localhost:1080 http://shop/
 
-It leads to tasks and workloads only, not to the internet. Ctrl-C ends it.";
+  # Set the proxy through the environment
+  ALL_PROXY=socks5h://localhost:1080 some-program
 
-/// The arguments of `proxy`.
+The proxy reaches only tasks and workloads, not the internet. Press Ctrl-C to stop it.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Listen on this port of this machine
+    /// Local port to listen on
     #[arg(long, default_value_t = 1080)]
     port: u16,
 }
 
-/// Runs `proxy` until Ctrl-C.
+/// Runs `clusterctl proxy` until Ctrl-C.
 pub(crate) async fn run(args: &Args, client: Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
-    let listener = listener.with_context(|| format!("listen on port {}", args.port))?;
-    out.line(format!("socks5h://localhost:{} leads to all tasks and workloads by name", args.port))?;
+    let listener = listener.with_context(|| format!("failed to listen on port {}", args.port))?;
+    out.line(format!("Proxying to tasks and workloads on socks5h://localhost:{}", args.port))?;
     let (connections, client) = (LocalSet::new(), Rc::new(client));
     connections.spawn_local(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -55,7 +59,7 @@ async fn serve(client: &Client, stream: TcpStream) -> anyhow::Result<()> {
     let (proto, command, target) = Socks5ServerProtocol::accept_no_auth(stream).await?.read_command().await?;
     if command != Socks5Command::TCPConnect {
         proto.reply_error(&ReplyError::CommandNotSupported).await?;
-        bail!("a program asked for something else than a TCP connection");
+        bail!("unsupported SOCKS command: only TCP CONNECT is supported");
     }
     let (name, port) = match target {
         TargetAddr::Domain(name, port) => (name.trim_end_matches('.').to_owned(), port),
@@ -69,7 +73,7 @@ async fn serve(client: &Client, stream: TcpStream) -> anyhow::Result<()> {
         }
         Err(error) => {
             proto.reply_error(&ReplyError::HostUnreachable).await?;
-            Err(anyhow::Error::from(error).context(format!("port {port} of {name}")))
+            Err(anyhow::Error::from(error).context(format!("failed to connect to port {port} of {name}")))
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `rebalance`: starts the migrations that the balancer recommends. First it prints them, and why other tasks stay.
+//! `rebalance`: prints and starts the migrations that the balancer recommends, and lists the tasks that are
+//! blocked.
 
 use super::migrate::follow;
 use super::{INTERRUPTED, request_id};
@@ -13,31 +14,37 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl rebalance --dry-run     show what would migrate, and the load before and after
-  clusterctl rebalance               move the tasks, and return when they have moved
-  clusterctl rebalance --moves 1     make only the most useful move
-  clusterctl rebalance --no-wait     begin, and return at once
+  # Preview the migrations, with node load before and after
+  clusterctl rebalance --dry-run
 
-The plan is the balancer's own, whatever its mode and quiet hours. A task migrates
-- to make capacity for a pending task,
-- because its node no longer meets its placement rules,
-- to relieve a node whose CPU or memory is used beyond 80 %,
-- or to spread its workload better.
-Nodes that are only unevenly loaded are left so. `clusterctl why` explains a single task or node.
+  # Rebalance and wait for the migrations to finish
+  clusterctl rebalance
 
-The exit code is 1 if a migration was aborted; the task then runs on its old node.
-Ctrl-C only ends the waiting; the migrations continue.";
+  # Start only the most beneficial migration
+  clusterctl rebalance --max-migrations 1
 
-/// The arguments of `rebalance`.
+  # Start the migrations and return immediately
+  clusterctl rebalance --no-wait
+
+This command runs the balancer's plan regardless of its mode and quiet hours. A task is migrated to:
+  - free capacity for a pending task
+  - leave a node that no longer satisfies its placement constraints
+  - relieve a node whose CPU or memory utilization exceeds 80%
+  - improve the spread of its workload
+Uneven load alone triggers no migrations. Use `clusterctl why` to examine a task or node.
+
+The exit code is 1 if a migration is aborted; the task then keeps running on its source node.
+Ctrl-C only stops waiting; the migrations continue.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// How many tasks to move at most, 1 to 100
+    /// Maximum number of migrations to start, from 1 to 100
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     moves: u32,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Show what would move, and change nothing
+    /// Show the planned migrations without starting them
     #[arg(long)]
     dry_run: bool,
     /// Output format
@@ -45,7 +52,7 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// Runs `rebalance`.
+/// Runs `clusterctl rebalance`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let request =
         RebalanceRequest { moves_max: args.moves, request_id: request_id(), validate_only: args.dry_run };
@@ -101,14 +108,14 @@ fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<
         table::plain(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads.collect()).as_bytes(),
     )?;
     match (plan.migrations.len(), plan.blocked.len()) {
-        (0, 0) => out.line("\nno migrations planned: no task would gain more than its migration costs")?,
+        (0, 0) => out.line("\nno migrations planned: no task would benefit enough to justify the cost")?,
         (0, blocked) => out.line(format_args!(
-            "\nno migrations planned: {} would benefit but can't move (listed above)",
+            "\nno migrations planned: {} would benefit but cannot be migrated (listed above)",
             count(blocked, "task")
         ))?,
         (planned, _) if planned == args.moves as usize => {
             out.note(format_args!(
-                "more tasks may be worth moving, but --moves {planned} allows no more at once"
+                "reached the limit of --max-migrations {planned}; more tasks may benefit from migration"
             ));
         }
         _ => {}
@@ -116,7 +123,7 @@ fn show(out: &mut Out, args: &Args, plan: &RebalanceResponse) -> anyhow::Result<
     Ok(())
 }
 
-/// Writes thousandths as a percentage.
+/// Formats a per-mille value as a rounded percentage.
 fn percent(permille: u64) -> String {
     format!("{}%", permille.saturating_add(5) / 10)
 }

@@ -1,4 +1,4 @@
-//! `registry`: tells the cluster how to reach registries, and what to take from them.
+//! `registry`: manages the cluster's registry credentials, connection settings and signature policy.
 
 mod docker;
 
@@ -17,16 +17,27 @@ use std::process::ExitCode;
 
 const LOGIN_EXAMPLES: &str = "\
 Examples:
-  clusterctl registry login -u alice                               Docker Hub; asks for the password
+  # Log in to Docker Hub, prompting for the password
+  clusterctl registry login -u alice
+
+  # Read the password from stdin
   echo $TOKEN | clusterctl registry login ghcr.io -u alice --password-stdin
+
+  # Trust a private CA and require signed images
   clusterctl registry login registry.example.com --authority ca.pem --signed-by cosign.pub
-  clusterctl registry login ghcr.io --from-docker                  Docker's login, also from a credential helper
+
+  # Copy the credentials from Docker or its credential helper
+  clusterctl registry login ghcr.io --from-docker
+
+  # Use an HTTP registry as a mirror for Docker Hub
   clusterctl registry login 10.0.0.9:5000 --plain-http
   clusterctl registry login docker.io --mirror 10.0.0.9:5000
-  clusterctl registry login default --proxy http://proxy:3128      for all registries
 
-Settings that you leave out stay as they were. The cluster stores them encrypted, and a node gets
-them only for a pull or a push. Public images need no login.";
+  # Set a default proxy for all registries
+  clusterctl registry login default --proxy http://proxy:3128
+
+Settings that you omit keep their current values. The cluster stores settings encrypted and sends
+them to a node only for a pull or push. Public images require no login.";
 
 const LIST_EXAMPLES: &str = "\
 Examples:
@@ -38,7 +49,6 @@ Examples:
   clusterctl registry logout ghcr.io
   clusterctl registry logout registry.example.com --all";
 
-/// The arguments of `registry`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -47,23 +57,23 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Store a registry's login, or other settings of it
+    /// Log in to a registry or change its settings
     #[command(after_help = LOGIN_EXAMPLES)]
     Login(Login),
-    /// List the registries that have settings
+    /// List configured registries
     #[command(after_help = LIST_EXAMPLES, visible_alias = "ls")]
     List {
         /// Output format
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Forget a registry's login
+    /// Log out of a registry
     #[command(after_help = LOGOUT_EXAMPLES)]
     Logout {
-        /// The registry
+        /// Registry host
         #[arg(value_name = "HOST[:PORT]", default_value = DOCKER_HUB)]
         host: String,
-        /// Forget its other settings, too
+        /// Also remove the registry's other settings
         #[arg(long)]
         all: bool,
     },
@@ -71,39 +81,40 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct Login {
-    /// The registry, or `default` for the proxy, authorities and keys of all that have none
+    /// Registry host, or `default` to set the fallback proxy, CA certificates and signing keys for all
+    /// registries
     #[arg(value_name = "HOST[:PORT]", default_value = DOCKER_HUB)]
     host: String,
-    /// The user's name
+    /// Username
     #[arg(short, long, value_name = "NAME")]
     username: Option<String>,
-    /// Read the password from standard input instead of asking for it
+    /// Read the password from stdin
     #[arg(long, requires = "username")]
     password_stdin: bool,
-    /// Copy the login that Docker has on this machine, in its config.json or in a credential helper
+    /// Copy the local Docker credentials, from config.json or a credential helper
     #[arg(long, conflicts_with = "username")]
     from_docker: bool,
-    /// Also trust the certificates in this file (PEM)
+    /// Also trust the CA certificates in this PEM file
     #[arg(long, value_name = "FILE")]
     authority: Vec<PathBuf>,
-    /// Speak HTTP without encryption
+    /// Connect over unencrypted HTTP instead of HTTPS
     #[arg(long)]
     plain_http: bool,
-    /// Reach the registry through this HTTP proxy
+    /// HTTP proxy for connecting to the registry
     #[arg(long, value_name = "URL")]
     proxy: Option<String>,
-    /// Ask this registry first; it has a login and settings of its own
+    /// Mirror to try before the registry. A mirror has its own credentials and settings
     #[arg(long, value_name = "HOST[:PORT][/PREFIX]")]
     mirror: Vec<String>,
-    /// Pull only images that cosign has signed with one of these public keys
+    /// Only pull images with a cosign signature from one of these public keys
     #[arg(long, value_name = "FILE")]
     signed_by: Vec<PathBuf>,
-    /// Forget the settings that you leave out
+    /// Replace all settings, clearing those that are not specified
     #[arg(long)]
     replace: bool,
 }
 
-/// Runs a command of `registry`.
+/// Runs a `clusterctl registry` subcommand.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Login(args) => login(args, client, out).await?,
@@ -113,7 +124,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             let answer = client
                 .call(async |channel| RegistriesClient::new(channel).logout(request.clone()).await)
                 .await?;
-            let rest = if answer.kept { "; its other settings stay, unless you add --all" } else { "" };
+            let rest = if answer.kept { "; other settings were kept (use --all to remove them)" } else { "" };
             out.line(format_args!("registry/{} logged out{rest}", request.host))?;
         }
     }
@@ -139,15 +150,15 @@ async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<(
         password,
     };
     if registry == (Registry { host: host.clone(), ..Registry::default() }) {
-        return Err(Usage("there is nothing to store: add --username NAME, or another setting".into()).into());
+        return Err(Usage("no settings specified; use --username or another flag".into()).into());
     }
     let request = LoginRequest { registry: Some(registry), replace: args.replace };
     let send = async |channel| RegistriesClient::new(channel).login(request.clone()).await;
     let answer =
-        client.call_with(Patience::Short, None, send).await.with_context(|| format!("log in to {host}"))?;
+        client.call_with(Patience::Short, None, send).await.with_context(|| format!("failed to log in to {host}"))?;
     if answer.unasked {
         out.warning(format_args!(
-            "{host} has asked for no password, so yours wasn't checked; `clusterctl registry logout {host}` forgets it"
+            "{host} did not request authentication, so the password was not verified; to remove it, run `clusterctl registry logout {host}`"
         ));
     }
     Ok(out.line(format_args!("registry/{host} {done}"))?)
@@ -155,26 +166,26 @@ async fn login(args: &Login, client: &Client, out: &mut Out) -> anyhow::Result<(
 
 fn password(args: &Login, out: &mut Out) -> anyhow::Result<String> {
     if args.password_stdin {
-        let text = std::io::read_to_string(std::io::stdin()).context("read the password")?;
+        let text = std::io::read_to_string(std::io::stdin()).context("failed to read the password from stdin")?;
         return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Usage("there is no terminal to ask for the password: add --password-stdin".into()).into());
+        return Err(Usage("cannot prompt for a password without a terminal; use --password-stdin".into()).into());
     }
     out.error_bytes(b"Password: ")?;
     let password = crate::terminal::read_hidden();
     out.note("");
-    password.context("read the password")
+    password.context("failed to read the password")
 }
 
-/// The contents of files with certificates or public keys.
+/// Reads and concatenates PEM files of certificates or public keys. Rejects private keys.
 fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
     let read = |file: &PathBuf| {
-        let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
-        anyhow::ensure!(text.contains("-----BEGIN "), "{} isn't in the PEM format", file.display());
+        let text = std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
+        anyhow::ensure!(text.contains("-----BEGIN "), "{} is not a PEM file", file.display());
         anyhow::ensure!(
             !text.contains("PRIVATE KEY"),
-            "{} has a private key: name the public file",
+            "{} contains a private key; specify a certificate or public key instead",
             file.display()
         );
         Ok(text + "\n")
@@ -191,7 +202,7 @@ async fn list(client: &Client, format: Format, out: &mut Out) -> anyhow::Result<
         Format::Name => {
             all.iter().try_for_each(|registry| out.line(format_args!("registry/{}", registry.host)))?
         }
-        Format::Table | Format::Wide if all.is_empty() => out.note("No registry has settings."),
+        Format::Table | Format::Wide if all.is_empty() => out.note("No registries configured."),
         Format::Table | Format::Wide => {
             let heading = ["HOST", "USER", "PROTOCOL", "AUTHORITIES", "KEYS", "MIRRORS", "PROXY"];
             out.bytes(table::plain(&heading, all.iter().map(row).collect()).as_bytes())?;

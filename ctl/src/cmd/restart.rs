@@ -1,4 +1,4 @@
-//! `restart`: replaces the tasks of a workload by new ones of the same template, one after the other.
+//! `restart`: performs a rolling restart of a workload's tasks, with an unchanged template.
 
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
@@ -13,27 +13,29 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Restart a workload
   clusterctl restart redis
+
+  # Restart two workloads and wait until they are ready
   clusterctl restart redis web --wait
 
-Each task is stopped and started again from its image. The next task follows when all others run. A task
-loses its memory and its files, and keeps its volumes, its name and its IP address.";
+Each task is stopped and recreated from its image; the next one follows once all others are running.
+A task loses its memory and filesystem changes, but keeps its volumes, name and IP address.";
 
-/// The arguments of `restart`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workloads
+    /// Workloads to restart
     #[arg(required = true, value_name = "WORKLOAD")]
     target: Vec<String>,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `restart`.
+/// Runs `clusterctl restart`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "restarted")? {
@@ -57,7 +59,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// Pulls those images of a workload that have `imagePullPolicy: always`.
+/// Pulls the images of the workload's containers that have `imagePullPolicy: always`.
 async fn pull(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<()> {
     let Object::Workload(workload) = object::get(client, Kind::Workload, name).await? else { return Ok(()) };
     let template = workload.spec.and_then(|spec| spec.template).unwrap_or_default();

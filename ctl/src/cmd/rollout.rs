@@ -1,4 +1,4 @@
-//! `rollout`: follows the update of a workload, holds it up, and goes back to an earlier revision.
+//! `rollout`: watches, pauses, resumes and rolls back the rolling update of a workload.
 
 use super::{dry_suffix, request_id, restart, workloads};
 use crate::client::Client;
@@ -16,31 +16,39 @@ use std::process::ExitCode;
 
 const STATUS_EXAMPLES: &str = "\
 Examples:
-  clusterctl rollout status web                  wait until all tasks are ready
+  # Wait until all tasks are ready
+  clusterctl rollout status web
+
+  # Wait at most 5 minutes
   clusterctl rollout status web --timeout 5m
 
-Exit code 1 if the newest revision that somebody has applied has failed. Then its last lines are shown.";
+If the most recently applied revision failed, its last log lines are printed and the exit code is 1.";
 
 const HISTORY_EXAMPLES: &str = "\
 Examples:
   clusterctl rollout history web
 
-The last ten revisions are known. `clusterctl rollout undo web --to N` goes back to one of them.";
+The last 10 revisions are kept. To roll back to one, run `clusterctl rollout undo web --to N`.";
 
 const UNDO_EXAMPLES: &str = "\
 Examples:
-  clusterctl rollout undo web --wait             go back to the revision before
+  # Roll back to the previous revision and wait
+  clusterctl rollout undo web --wait
+
+  # Roll back to revision 3
   clusterctl rollout undo web --to 3
 
-The tasks run the same content of the image as then, also if its name means another one by now. Tasks that
-run it already go on.";
+The rollback uses the image digest of that revision, even if the tag has changed since. Tasks that
+already run that revision are not restarted.";
 
 const HOLD_EXAMPLES: &str = "\
 Examples:
-  clusterctl rollout pause web                   replace no more tasks for now
-  clusterctl rollout resume web                  go on";
+  # Stop replacing tasks
+  clusterctl rollout pause web
 
-/// The arguments of `rollout`.
+  # Continue the rollout
+  clusterctl rollout resume web";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -49,52 +57,52 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Wait until the update is through, and say whether it has worked
+    /// Wait for a rollout to finish and report the result
     #[command(after_help = STATUS_EXAMPLES)]
     Status {
-        /// The workload
+        /// Workload name
         workload: String,
     },
-    /// List the latest revisions, and why some have failed
+    /// List recent revisions and the reasons for failed ones
     #[command(after_help = HISTORY_EXAMPLES)]
     History {
-        /// The workload
+        /// Workload name
         workload: String,
     },
-    /// Go back to an earlier revision
+    /// Roll back to a previous revision
     #[command(after_help = UNDO_EXAMPLES)]
     Undo(Undo),
     /// Replace all tasks of a workload by a rolling update, like `clusterctl restart`
     Restart(restart::Args),
-    /// Replace no more tasks for now
+    /// Pause a rollout
     #[command(after_help = HOLD_EXAMPLES)]
     Pause {
-        /// The workload
+        /// Workload name
         workload: String,
     },
-    /// Let a paused update go on
+    /// Resume a paused rollout
     #[command(after_help = HOLD_EXAMPLES)]
     Resume {
-        /// The workload
+        /// Workload name
         workload: String,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct Undo {
-    /// The workload
+    /// Workload name
     workload: String,
-    /// The revision to go back to; without it the last one that was another and hasn't failed
+    /// Revision to roll back to (default: the latest one that differs from the current one and did not fail)
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs a command of `rollout`.
+/// Runs a `clusterctl rollout` subcommand.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { workload } => {
@@ -110,7 +118,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// The name of the one workload that is meant.
+/// Parses a single workload name. `done` is the past participle for the error message.
 fn name(word: &str, done: &str) -> anyhow::Result<String> {
     Ok(workloads(&[word.to_owned()], done)?.remove(0))
 }
@@ -118,13 +126,13 @@ fn name(word: &str, done: &str) -> anyhow::Result<String> {
 async fn find(client: &Client, word: &str) -> anyhow::Result<Workload> {
     match object::get(client, Kind::Workload, &name(word, "updated")?).await? {
         Object::Workload(workload) => Ok(workload),
-        other => anyhow::bail!("{} is no workload", other.name()),
+        other => anyhow::bail!("{} is not a workload", other.name()),
     }
 }
 
 async fn undo(args: &Undo, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let request = UndoWorkloadRequest {
-        name: name(&args.workload, "undone")?,
+        name: name(&args.workload, "rolled back")?,
         to: args.to.unwrap_or_default(),
         etag: String::new(),
         request_id: request_id(),
@@ -135,7 +143,7 @@ async fn undo(args: &Undo, client: &Client, out: &mut Out) -> anyhow::Result<()>
     let like = undone.revisions.last().map_or(0, |revision| revision.like);
     let (name, dry) = (&undone.name, dry_suffix(args.dry_run));
     out.line(format_args!(
-        "workload/{name} goes back to revision {like}, as revision {}{dry}",
+        "workload/{name} rolling back to revision {like} (new revision {}){dry}",
         undone.revision
     ))?;
     if args.wait.is_enabled() && !args.dry_run {
@@ -162,7 +170,7 @@ fn history(workload: &Workload, out: &mut Out) -> anyhow::Result<()> {
         return Ok(());
     }
     if workload.revisions.is_empty() {
-        out.line(format_args!("workload/{} has had no update yet", workload.name))?;
+        out.line(format_args!("workload/{} has no rollout history", workload.name))?;
         return Ok(());
     }
     let row = |known: &Revision| {
@@ -175,14 +183,14 @@ fn history(workload: &Workload, out: &mut Out) -> anyhow::Result<()> {
         ]
     };
     let rows = workload.revisions.iter().map(row).collect();
-    out.bytes(plain(&["REVISION", "AGE", "IMAGE", "MADE BY", "RESULT"], rows).as_bytes())?;
+    out.bytes(plain(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows).as_bytes())?;
     for failed in workload.revisions.iter().filter(|known| !known.last_words.is_empty()) {
         out.line(format_args!("\nrevision {}: {}", failed.number, why_failed(failed)))?;
     }
     Ok(())
 }
 
-/// What has made a revision.
+/// Describes the operation that created a revision.
 fn origin(revision: &Revision) -> String {
     match revision.origin() {
         RevisionOrigin::Unspecified => "unknown".into(),
@@ -193,7 +201,7 @@ fn origin(revision: &Revision) -> String {
     }
 }
 
-/// What has become of a revision.
+/// Describes the status of a revision.
 fn result(workload: &Workload, revision: &Revision) -> String {
     match workload.rollout {
         _ if !revision.failed_task.is_empty() => {
@@ -201,7 +209,7 @@ fn result(workload: &Workload, revision: &Revision) -> String {
         }
         _ if revision.number < workload.revision => "replaced".into(),
         Some(rollout) if rollout.paused => "paused".into(),
-        Some(_) => "under way".into(),
-        None => "runs".into(),
+        Some(_) => "in progress".into(),
+        None => "current".into(),
     }
 }

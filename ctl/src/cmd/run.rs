@@ -1,8 +1,8 @@
-//! `run`: one task of an image, attached to this terminal as `docker run` does it.
+//! `run`: runs a single task from an image, attached to the terminal like `docker run`.
 //!
-//! The task is a job. It can move while it runs, and its output goes on. With `-i` or `-t` the container waits, and the
-//! command is run in it as by `exec`, so that none of its output is missed and its input can end. With `-d` as well, the
-//! container's first process gets the input and the terminal, for `attach`.
+//! The task is a job, and its output continues across migrations. With `-i` or `-t`, the container only
+//! sleeps and the command runs through `exec`, so that no output is missed and stdin can be closed. If `-d`
+//! is also set, the container's main process gets stdin and the TTY instead, for use with `attach`.
 
 mod docker;
 
@@ -23,95 +23,102 @@ use std::convert::Infallible;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long a job that is kept stays after its end.
+/// How long a finished job is kept before it is deleted automatically.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// What a container does in which a command with a terminal runs.
+/// The container's main command when the user's command runs through `exec`.
 const WAIT: [&str; 2] = ["sleep", "infinity"];
 
-/// The exit code if the container couldn't be run, as docker has it.
+/// Exit code when the container can't be started, as in `docker run`.
 const NOT_RUN: u8 = 125;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Run a command and remove the workload afterwards
   clusterctl run --rm busybox:1 echo hello
-  clusterctl run --rm -it busybox:1 sh                open a shell in a new container
-  clusterctl run -dit --name box busybox:1 sh         a shell that stays; `clusterctl attach box-0`
+
+  # Open a shell in a new container
+  clusterctl run --rm -it busybox:1 sh
+
+  # Start a shell in the background, for `clusterctl attach box-0`
+  clusterctl run -dit --name box busybox:1 sh
+
+  # Set a name and an environment variable
   clusterctl run --name import -e YEAR=2026 shop:2 import-orders
+
+  # Run in the background, and follow with `clusterctl logs -f import-0`
   clusterctl run -d --name import shop:2 import-orders
-                                                      return at once; `clusterctl logs -f import-0`
 
-Everything after the image replaces the image's arguments. clusterctl exits with the exit code of the container.
-Ctrl-C stops the container and deletes it. If it ends by itself, and without --rm, -i and -t, its log is kept for a day:
-`clusterctl logs NAME-0`.";
+Everything after IMAGE replaces the image's default arguments. clusterctl exits with the container's
+exit code. Ctrl-C stops and deletes the container. Without --rm, -i or -t, the logs of a container
+that exits are kept for 24 hours (`clusterctl logs NAME-0`).";
 
-/// The arguments of `run`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Start it, and return at once
+    /// Run the container in the background and print the workload name
     #[arg(short, long)]
     detach: bool,
-    /// Delete it when it has ended
+    /// Automatically remove the workload when the container exits
     #[arg(long)]
     rm: bool,
-    /// The workload's name; chosen after the image if it is left out
+    /// Workload name (default: generated from the image name)
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// A variable; without a value it is taken from here
+    /// Set an environment variable. Without a value, it is taken from the local environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// A file with one variable per line, as for `docker run`
+    /// Read environment variables from a file, one per line
     #[arg(long, value_name = "FILE")]
     env_file: Vec<std::path::PathBuf>,
-    /// The most memory that it may use: 64Mi, 2Gi, or as in Docker 64m, 2g
+    /// Memory limit, such as 64Mi or 2Gi (Docker units such as 64m and 2g are also accepted)
     #[arg(short, long, value_name = "SIZE", value_parser = docker::memory)]
     memory: Option<MemoryBytes>,
-    /// How many processors it may use: 500m, 2
+    /// CPU limit, such as 500m or 2
     #[arg(long, value_name = "NUMBER")]
     cpus: Option<CpuMillis>,
-    /// A directory of the node that its operator offers, and where the command sees it
+    /// Bind mount a node directory into the container. The node's configuration must allow the directory
     #[arg(short, long, value_name = "PATH:PATH[:ro]", value_parser = host_path)]
     volume: Vec<wire::HostPath>,
-    /// The directory in which the command begins
+    /// Working directory inside the container
     #[arg(short, long, value_name = "PATH")]
     workdir: Option<String>,
-    /// Run the command as this user of the image, or as this user and group: www-data, 1000, 1000:1000
+    /// User name, UID or UID:GID, such as www-data, 1000 or 1000:1000
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// When to pull the image: missing, always or never
-    #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = pull_policy)]
+    /// Image pull policy: missing, always or never
+    #[arg(long, value_name = "POLICY", default_value = "missing", value_parser = pull_policy)]
     pull: PullPolicy,
-    /// Run this program instead of the image's
-    #[arg(long, value_name = "PROGRAM")]
+    /// Override the image's entrypoint
+    #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
-    /// Send standard input to the command
+    /// Pass stdin to the command
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Give the command a terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// The image
+    /// Image to run
     #[arg(value_name = "IMAGE")]
     image: String,
-    /// The command's arguments
+    /// Command and arguments, overriding the image's default
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 impl Args {
-    /// Whether the command is run in a container that waits.
+    /// Whether the command runs through `exec` in an idle container.
     fn is_interactive(&self) -> bool {
         (self.stdin || self.tty) && !self.detach
     }
 }
 
-/// Runs `run`, and exits as the container does.
+/// Runs `clusterctl run` and returns the container's exit code.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let name = args.name.clone().unwrap_or_else(|| name_after(&args.image));
     if let Ok(Object::Workload(_)) = object::get(client, Kind::Workload, &name).await {
         return Err(Usage(format!(
-            "there is a workload {name} already; choose another --name, or `clusterctl delete {name}`"
+            "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
         ))
         .into());
     }
@@ -125,7 +132,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     let apply = async |channel| WorkloadsClient::new(channel).apply(request.clone()).await;
     let applied = match client.call(apply).await {
         Err(refusal) if refusal.code() == Some(tonic::Code::InvalidArgument) => {
-            out.warning(format_args!("the container can't be started: {refusal}"));
+            out.warning(format_args!("failed to start the container: {refusal}"));
             return Ok(ExitCode::from(NOT_RUN));
         }
         applied => applied?,
@@ -133,10 +140,10 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     applied.warnings.iter().for_each(|warning| out.warning(warning));
     if args.detach {
         if let Err(why) =
-            crate::wait::within(client, "the start", out, async |out| until_begun(client, &name, out).await)
+            crate::wait::within(client, "waiting for the container to start", out, async |out| until_begun(client, &name, out).await)
                 .await?
         {
-            out.warning(format_args!("the container of workload/{name} can't be started: {why}"));
+            out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
             return Ok(ExitCode::from(NOT_RUN));
         }
         out.line(&name)?;
@@ -149,11 +156,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ended?.unwrap_or(ExitCode::from(INTERRUPTED)))
 }
 
-/// Follows the container to its end.
+/// Streams the container's output until it exits, and returns its exit code.
 async fn attach(args: &Args, name: &str, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let task = format!("{name}-0");
     if let Err(why) = until_begun(client, name, out).await? {
-        out.warning(format_args!("the container can't be started: {why}"));
+        out.warning(format_args!("failed to start the container: {why}"));
         return Ok(ExitCode::from(NOT_RUN));
     }
     if args.is_interactive() {
@@ -163,7 +170,7 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Out) -> anyh
         return exec::run(&exec::Args::new(task, command, args.stdin, args.tty), client, out).await;
     }
     let (follow, mut heard) = (logs::Args::follow(task.clone()), None);
-    // Dropping the watch loses nothing that it has heard.
+    // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
         followed = logs::run(&follow, client, out) => followed?,
         never = hear_exit(client, name, &task, &mut heard) => match never {},
@@ -171,17 +178,17 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Out) -> anyh
     let code = match object::get(client, Kind::Task, &task).await {
         Ok(Object::Task(ended)) if !ended.suspended.is_empty() => Some(0),
         Ok(Object::Task(ended)) => ended.last_exit.map(|exit| exit.code).or(heard.map(|exit| exit.code)),
-        Ok(_) => anyhow::bail!("{task} is no task"),
+        Ok(_) => anyhow::bail!("{task} is not a task"),
         Err(error) if error.code() == Some(tonic::Code::NotFound) => heard.map(|exit| exit.code),
         Err(error) => return Err(error.into()),
     };
     let code = code.with_context(|| {
-        format!("task/{task} was stopped or deleted, and its node hasn't told its exit code")
+        format!("task/{task} was stopped or deleted before its node reported an exit code")
     })?;
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
 }
 
-/// Notes how a task ends, because a task that is deleted can't be asked afterwards.
+/// Watches a task and records its exit status, which can't be queried once the task is deleted.
 async fn hear_exit(client: &Client, workload: &str, id: &str, heard: &mut Option<wire::Exit>) -> Infallible {
     if let Ok(mut tasks) = Watch::of_workloads(client, Kind::Task, vec![workload.to_owned()]).await {
         while let Ok(change) = tasks.next().await {
@@ -195,7 +202,7 @@ async fn hear_exit(client: &Client, workload: &str, id: &str, heard: &mut Option
     std::future::pending().await
 }
 
-/// Waits until the container runs or has ended. Returns why not if it can't be started.
+/// Waits until the container is running or has exited. The inner error is the reason it failed to start.
 async fn until_begun(client: &Client, name: &str, out: &mut Out) -> anyhow::Result<Result<(), String>> {
     let mut tasks = Watch::of_workloads(client, Kind::Task, vec![name.to_owned()]).await?;
     let mut waiting = Waiting::new(out);
@@ -214,13 +221,13 @@ pub(super) fn waits(task: &Task) -> String {
     format!("task/{} is {}{why}", task.id, task_status(task))
 }
 
-/// Stops what may still run, and deletes it with its log.
+/// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.
 async fn remove(client: &Client, name: &str, out: &mut Out) {
     let target = Target { kind: Kind::Workload, names: vec![name.to_owned()] };
     let how = delete::How { ignore_not_found: true, ..Default::default() };
     if let Err(error) = delete::quietly(client, &target, how).await {
         out.warning(format_args!(
-            "workload/{name} may still run; `clusterctl delete {name}` ends it: {error:#}"
+            "failed to delete workload/{name}, which may still be running (run `clusterctl delete {name}`): {error:#}"
         ));
     }
 }
@@ -250,11 +257,11 @@ fn spec(args: &Args) -> anyhow::Result<wire::WorkloadSpec> {
     let template = wire::Template {
         containers: vec![container],
         restart: Some(restart),
-        // A program that is the first in its container and doesn't ask for signals ignores them.
+        // PID 1 ignores signals for which it has no handler, so `sleep` needs SIGKILL.
         stop_signal: if waits { "KILL".into() } else { String::new() },
         ..Default::default()
     };
-    // Who follows the container deletes it, and has to hear its exit code first.
+    // An attached client deletes the job itself, after it has read the exit code.
     let kept = if args.rm && args.detach { Duration::ZERO } else { KEPT };
     let kept = u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
     Ok(wire::WorkloadSpec {
@@ -271,13 +278,13 @@ fn pull_policy(text: &str) -> Result<PullPolicy, &'static str> {
         "missing" | "ifNotPresent" => Ok(PullPolicy::IfNotPresent),
         "always" => Ok(PullPolicy::Always),
         "never" => Ok(PullPolicy::Never),
-        _ => Err("write missing, always or never"),
+        _ => Err("must be missing, always or never"),
     }
 }
 
 fn host_path(text: &str) -> Result<wire::HostPath, String> {
     let (path, rest) =
-        text.split_once(':').ok_or("write it as /directory/of/the/node:/directory/of/the/container")?;
+        text.split_once(':').ok_or("must be NODE_PATH:CONTAINER_PATH[:ro]")?;
     let (mount_path, read_only) = rest.strip_suffix(":ro").map_or((rest, false), |path| (path, true));
     Ok(wire::HostPath { path: path.into(), mount_path: mount_path.into(), read_only })
 }
@@ -285,12 +292,12 @@ fn host_path(text: &str) -> Result<wire::HostPath, String> {
 pub(super) fn variable(text: &str) -> anyhow::Result<wire::EnvVar> {
     let (name, value) = match text.split_once('=') {
         Some((name, value)) => (name, value.to_owned()),
-        None => (text, std::env::var(text).with_context(|| format!("there is no variable {text} here"))?),
+        None => (text, std::env::var(text).with_context(|| format!("environment variable {text} is not set"))?),
     };
     Ok(wire::EnvVar { name: name.into(), value, source: None })
 }
 
-/// A new name that says which image it is.
+/// Generates a workload name from the image name and a random suffix.
 fn name_after(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or_default();
     let stem = last.split([':', '@']).next().unwrap_or_default().to_ascii_lowercase();

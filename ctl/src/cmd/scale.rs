@@ -1,4 +1,4 @@
-//! `scale`: changes how many tasks a workload has.
+//! `scale`: sets the number of replicas of a workload.
 
 use super::{dry_suffix, request_id, workloads};
 use crate::client::Client;
@@ -11,29 +11,31 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Scale a workload to 3 replicas
   clusterctl scale redis --replicas 3
-  clusterctl scale redis web --replicas 0 --wait       stop all tasks of both workloads
 
-The tasks with the highest numbers are removed first. Their volumes are kept.";
+  # Stop all tasks of two workloads
+  clusterctl scale redis web --replicas 0 --wait
 
-/// The arguments of `scale`.
+When scaling down, the highest-numbered tasks are removed first. Their volumes are kept.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The workloads
+    /// Workloads to scale
     #[arg(required = true, value_name = "WORKLOAD")]
     target: Vec<String>,
-    /// How many tasks each workload shall have
+    /// Desired number of replicas
     #[arg(long, value_name = "N")]
     replicas: u32,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `scale`.
+/// Runs `clusterctl scale`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mut wanted = Vec::new();
     for name in &workloads(&args.target, "scaled")? {

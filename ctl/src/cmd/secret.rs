@@ -1,4 +1,5 @@
-//! `secret` and `config`: store values for containers, and show one when a user asks for it by name.
+//! `secret` and `config`: manage key-value data for containers. A value is printed only when requested by
+//! name and key.
 
 mod values;
 
@@ -16,27 +17,37 @@ use dray_proto::v1::{self as wire, PutMode, PutSecretRequest, PutSecretResponse}
 use std::process::ExitCode;
 
 const USE: &str = "\
-A container uses the values as variables or as files (docs/secrets.md):
+Containers consume the values as environment variables or files (see docs/secrets.md):
   env:   [{ name: PASSWORD, secret: shop/password }]
   files: [{ path: /etc/shop.toml, config: shop/shop.toml }]";
 const CREATE_EXAMPLES: &str = "\
 Examples:
-  clusterctl secret create shop --from-stdin password      type the value, or pipe it in
+  # Create a secret from a prompt or a pipe
+  clusterctl secret create shop --from-stdin password
+
+  # Create a secret from files
   clusterctl secret create tls --from-file key.pem --from-file cert=fullchain.pem
-  clusterctl config create site --from-file conf.d/        a key for each file
+
+  # Create a config with one key for each file in a directory
+  clusterctl config create site --from-file conf.d/
+
+  # Create a config from a literal value
   clusterctl config create shop --from-literal mode=fast";
 const SET_EXAMPLES: &str = "\
 Examples:
+  # Update one key
   clusterctl secret set shop --from-stdin password
+
+  # Preview replacing all keys
   clusterctl config set site --from-file conf.d/ --replace --dry-run
 
-Workloads that use a changed value are updated; `clusterctl rollout status` follows that.";
+Workloads that use a changed value get a rolling update; watch it with `clusterctl rollout status`.";
 const SHOW_EXAMPLES: &str = "\
 Examples:
   clusterctl secret show shop/password
   clusterctl config show site/default.conf > default.conf";
 
-/// The arguments of `secret` and of `config`.
+/// Arguments shared by `secret` and `config`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = USE)]
 pub(crate) struct Args {
@@ -46,19 +57,19 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Store values under a new name
+    /// Create a secret or config from files, literal values or stdin
     #[command(after_help = CREATE_EXAMPLES)]
     Create(PutArgs),
-    /// Change values, or add keys
+    /// Add or update keys in a secret or config
     #[command(after_help = SET_EXAMPLES)]
     Set {
         #[command(flatten)]
         put: PutArgs,
-        /// Remove all other keys; create the name if it doesn't exist
+        /// Remove all other keys, and create the object if it does not exist
         #[arg(long)]
         replace: bool,
     },
-    /// List names, keys and who uses them, without values
+    /// List secrets or configs with their keys and consumers, without values
     #[command(
         visible_alias = "ls",
         after_help = "Examples:\n  clusterctl secret ls\n  clusterctl config ls -o json"
@@ -68,17 +79,17 @@ enum Command {
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
-    /// Print one value, exactly as it is stored
+    /// Print the raw value of a key
     #[command(after_help = SHOW_EXAMPLES)]
     Show {
-        /// The value's name and key
+        /// Object name and key
         #[arg(value_name = "NAME/KEY")]
         reference: String,
     },
-    /// Delete names that no workload uses, with all their values
+    /// Delete secrets or configs that no workload uses
     #[command(visible_alias = "rm", after_help = "Examples:\n  clusterctl secret rm shop tls")]
     Delete {
-        /// The names to delete
+        /// Secrets or configs to delete
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
@@ -86,11 +97,11 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct PutArgs {
-    /// The name by which manifests refer to the values
+    /// Name of the secret or config
     name: String,
     #[command(flatten)]
     values: values::Args,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
     /// Output format
@@ -98,7 +109,7 @@ struct PutArgs {
     output: Format,
 }
 
-/// Runs `secret` or `config`.
+/// Runs a `clusterctl secret` or `clusterctl config` subcommand.
 pub(crate) async fn run(kind: Kind, args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let listed = object::Kind::of_secret(kind);
     let (args, mode) = match &args.command {
@@ -123,7 +134,7 @@ pub(crate) async fn run(kind: Kind, args: &Args, client: &Client, out: &mut Out)
     Ok(ExitCode::SUCCESS)
 }
 
-/// The request that gives a secret exactly these values.
+/// Builds a request that replaces all values of a secret or config.
 pub(super) fn request(secret: &SecretDocument, validate_only: bool) -> PutSecretRequest {
     PutSecretRequest {
         kind: wire::SecretKind::from(secret.id.kind).into(),
@@ -135,13 +146,13 @@ pub(super) fn request(secret: &SecretDocument, validate_only: bool) -> PutSecret
     }
 }
 
-/// Stores a secret's values in the cluster.
+/// Stores a secret or config in the cluster.
 pub(super) async fn put(client: &Client, request: PutSecretRequest) -> anyhow::Result<PutSecretResponse> {
     let stored = client.call(async |channel| SecretsClient::new(channel).put(request.clone()).await).await;
-    stored.with_context(|| format!("store the values of {}", request.name))
+    stored.with_context(|| format!("failed to store the values of {}", request.name))
 }
 
-/// Prints whether a secret has changed, and what follows from that.
+/// Prints whether a secret or config changed, and the effects on the workloads that use it.
 pub(super) fn report(
     id: &SecretId,
     response: &PutSecretResponse,
@@ -160,7 +171,7 @@ async fn list(
 ) -> anyhow::Result<ExitCode> {
     let all = object::list(client, kind, "").await?;
     if all.is_empty() && format.is_for_people() {
-        out.note(format_args!("There are no {}.", kind.plural()));
+        out.note(format_args!("No {} found.", kind.plural()));
     }
     out.objects(&all, style(format), false)?;
     Ok(ExitCode::SUCCESS)
@@ -170,7 +181,7 @@ async fn show(source: Source, client: &Client, out: &mut Out) -> anyhow::Result<
     if source.key.is_none() {
         let SecretId { kind, name } = source.id;
         return Err(
-            Usage(format!("name one value: {name}/KEY; `clusterctl {kind} ls` lists the keys")).into()
+            Usage(format!("a key is required: {name}/KEY; run `clusterctl {kind} ls` to list the keys")).into()
         );
     }
     let request = wire::SecretSource::from(source);

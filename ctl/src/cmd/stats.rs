@@ -1,4 +1,5 @@
-//! `stats`: shows what containers use. Nodes only tell counters; the rates come from two answers.
+//! `stats`: shows the resource usage of containers. Nodes report cumulative counters, so rates are computed
+//! from two samples.
 
 use crate::client::Client;
 use crate::output::text::bytes;
@@ -11,9 +12,9 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// The time between two looks.
+/// Interval between samples.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
-/// Moves the cursor to the top of the terminal, and clears what is below.
+/// ANSI sequence that moves the cursor home and clears the screen.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
 
 const COLUMNS: [&str; 9] = [
@@ -30,23 +31,30 @@ const COLUMNS: [&str; 9] = [
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl stats                           all tasks, every second, until Ctrl-C
-  clusterctl stats web redis-0 --no-stream   once
-  clusterctl stats -o json                   one line every second
+  # Show all tasks, refreshing every second until Ctrl-C
+  clusterctl stats
 
-CPU: 100% is one CPU. MEMORY leaves out cached files that the kernel can drop at once. NET and
-DISK count since the container was started or moved. PRESSURE is the share of the time in which a
-process waited for a CPU, for memory, and for a disk. A dash means that the node can't tell.
-`clusterctl top nodes` shows whole nodes.";
+  # Show a workload and a task once
+  clusterctl stats web redis-0 --no-stream
 
-/// The arguments of `stats`.
+  # Print one line of JSON per second
+  clusterctl stats -o json
+
+Columns:
+  CPU        100% is one full CPU
+  MEMORY     Excludes page cache that the kernel can reclaim immediately
+  NET, DISK  Totals since the container was started or migrated
+  PRESSURE   Share of time in which a process was stalled on CPU, memory and disk I/O
+
+A dash means that the metric is unavailable. For node usage, run `clusterctl top nodes`.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Tasks and workloads; all running tasks if there are none
+    /// Task or workload names (default: all running tasks)
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Print once, and exit
+    /// Print one sample and exit
     #[arg(long)]
     no_stream: bool,
     /// Output format
@@ -54,7 +62,7 @@ pub(crate) struct Args {
     output: Listing,
 }
 
-/// What is shown of one container.
+/// The displayed statistics of one container.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct View<'a> {
@@ -75,7 +83,7 @@ struct View<'a> {
     io_pressure_percent: Option<f64>,
 }
 
-/// Runs `stats`.
+/// Runs `clusterctl stats`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let request = StatsRequest { names: args.names.clone() };
     let look = async |channel| containers(channel).stats(request.clone()).await;
@@ -85,7 +93,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         let now = client.call(look).await?;
         let views = views(&before.containers, &now.containers);
         show(args, &views, &table::plain(&COLUMNS, views.iter().map(View::row).collect()), out)?;
-        now.warnings.iter().for_each(|warning| out.warning(format_args!("tasks are missing: {warning}")));
+        now.warnings.iter().for_each(|warning| out.warning(format_args!("statistics are missing for some tasks: {warning}")));
         if args.no_stream {
             return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }

@@ -1,4 +1,4 @@
-//! `taint`: reserves a node for the workloads that tolerate its taints.
+//! `taint`: adds and removes node taints, which reserve a node for workloads that tolerate them.
 
 use super::cordon::node_request;
 use super::dry_suffix;
@@ -10,30 +10,33 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl taint node node-1 gpu      only workloads with `tolerations: [gpu]` run there
-  clusterctl taint node node-1 gpu-     remove the taint
+  # Allow only workloads with `tolerations: [gpu]` on a node
+  clusterctl taint node node-1 gpu
 
-A taint is only a name; it has no value or effect. The balancer migrates tasks away that don't tolerate
-it. Nothing is stopped: a task that can't migrate stays, and `clusterctl why` says so.";
+  # Remove the taint
+  clusterctl taint node node-1 gpu-
 
-/// The arguments of `taint`.
+A taint is just a name, without a value or effect field. The balancer migrates tasks that do not
+tolerate it to other nodes. Tasks are never evicted: one that cannot be migrated keeps running, and
+`clusterctl why` shows the reason.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The kind of object
+    /// Object kind
     #[arg(value_parser = ["node", "nodes"])]
     kind: String,
-    /// The node
+    /// Node name
     node: String,
-    /// NAME adds a taint, NAME- removes one
+    /// NAME to add a taint, or NAME- to remove it
     #[arg(required = true, value_name = "TAINT")]
     taints: Vec<String>,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `taint`.
+/// Runs `clusterctl taint`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let mut request =
         TaintNodeRequest { node: Some(node_request(&args.node, args.dry_run)?), ..Default::default() };

@@ -1,4 +1,4 @@
-//! `top`: lists the processes of a container, or what nodes and tasks use.
+//! `top`: shows the processes of a container, or the resource usage of nodes and tasks.
 
 pub(super) mod usage;
 
@@ -13,34 +13,42 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl top nodes            what each node uses, beside what is reserved on it
-  clusterctl top tasks            the same for each task, the busiest first
-  clusterctl top tasks web        only those of one workload
-  clusterctl top redis-0          the processes of a task
+  # Show used and reserved resources for each node
+  clusterctl top nodes
+
+  # Show used and reserved resources for each task, busiest first
+  clusterctl top tasks
+
+  # Show only the tasks of one workload
+  clusterctl top tasks web
+
+  # List the processes of a task
+  clusterctl top redis-0
+
+  # List the processes of a specific container as JSON
   clusterctl top web-0 -c nginx -o json
 
-Usage is that of the last ten seconds; memory is the working set. CPU PRESSURE is the share of the
-time in which a task waited for a CPU. RECOMMENDED are requests that fit its last three hours.
+Usage covers the last 10 seconds, and memory is the working set. CPU PRESSURE is the share of time
+that a task waited for a CPU. RECOMMENDED suggests resource requests based on the last 3 hours.
 
-The ids of processes and users are those that the container sees. TIME is the processor time since the
-task came to its node. The image needs no ps. `clusterctl stats` shows what whole containers use.";
+PIDs and UIDs are shown as seen inside the container. TIME is the CPU time since the task arrived on
+its current node. The image does not need ps. For per-container totals, run `clusterctl stats`.";
 
 const COLUMNS: [&str; 8] = ["PID", "PPID", "UID", "STATE", "THREADS", "TIME", "MEMORY", "COMMAND"];
 
-/// The arguments of `top`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     named: Named,
-    /// After `nodes`: one node. After `tasks`: one workload
+    /// Node name (with `top nodes`) or workload name (with `top tasks`)
     name: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Listing,
 }
 
-/// Runs `top`.
+/// Runs `clusterctl top`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let (wanted, name) = (args.named.reference()?, args.name.as_deref());
     match (wanted.task.as_str(), name) {
@@ -51,7 +59,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             return usage::tasks(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);
         }
         (_, Some(_)) => {
-            return Err(Usage("write `top nodes`, `top tasks`, or `top` and one task".into()).into());
+            return Err(Usage("expected `top nodes [NODE]`, `top tasks [WORKLOAD]` or `top TASK`".into()).into());
         }
         (_, None) => {}
     }

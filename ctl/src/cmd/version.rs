@@ -1,4 +1,4 @@
-//! `version`: prints the versions of `clusterctl` and of the scheduler that answers.
+//! `version`: prints the client and server versions.
 
 use super::cluster::status;
 use crate::client::Client;
@@ -12,7 +12,6 @@ Examples:
   clusterctl version
   clusterctl version -o json";
 
-/// The arguments of `version`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -21,7 +20,7 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// The documented shape of `version -o json`.
+/// The documented output schema of `version -o json`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct VersionView {
@@ -31,13 +30,13 @@ pub(super) struct VersionView {
 }
 
 impl VersionView {
-    /// The version of this program, and that of a scheduler if one has answered.
+    /// Combines the `clusterctl` version with the scheduler's version, if one responded.
     pub(super) fn of(server: Option<String>) -> VersionView {
         VersionView { client: env!("CARGO_PKG_VERSION").into(), server }
     }
 }
 
-/// Runs `version`.
+/// Runs `clusterctl version`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> anyhow::Result<ExitCode> {
     let versions = VersionView::of(server(connection).await.ok());
     match args.output {
@@ -51,7 +50,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Out) -> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// The version of a scheduler.
+/// Fetches the version of the first scheduler that responds.
 async fn server(connection: &Connection) -> anyhow::Result<String> {
     Ok(status(&Client::new(connection)?).await?.version)
 }

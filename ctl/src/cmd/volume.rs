@@ -1,4 +1,4 @@
-//! `volume`: works with volumes.
+//! `volume`: attaches, moves, fails over, exports, imports, backs up and restores volumes.
 
 mod backup;
 mod file;
@@ -17,10 +17,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How often `volume move` asks whether the volume has arrived.
+/// Interval at which `volume move` checks whether the volume has reached the target node.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The arguments of `volume`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -29,110 +28,125 @@ pub(crate) struct Args {
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:
-  clusterctl volume attach db-0/data.1 db-0/data        give db-0 back what it had before its node was lost
-  clusterctl volume attach old-0/data new-0/data        let another workload have the data
+  # Give db-0 back the data it had before its node was lost
+  clusterctl volume attach db-0/data.1 db-0/data
 
-No task may use either volume: scale the workloads to 0 first, and up again afterwards. If the second
-name belongs to a volume already, the two change their names, and nothing is lost. Volumes with the
-same number, such as db-0/data.1 and db-0/wal.1, are of one moment and are attached together.";
+  # Hand a volume over to another workload
+  clusterctl volume attach old-0/data new-0/data
+
+Neither volume may be in use: scale the workloads to 0 first, and scale them up again afterwards. If
+the target name is taken, the two volumes swap names, so no data is lost. Volumes with the same
+suffix (db-0/data.1, db-0/wal.1) are from the same point in time and are attached together.";
 
 const FAILOVER_EXAMPLES: &str = "\
 Examples:
-  clusterctl describe task db-0           says how far behind the replica is
+  # Check the replication lag, then fail over
+  clusterctl describe task db-0
   clusterctl volume failover db-0
 
-A task fails over by itself if its replica is no older than `maxLag`. This command accepts an older one.
-What the lost node has is kept as another volume, such as db-0/data.1.";
+A task fails over automatically if its volume replica lags by at most `maxLag`. This command forces
+a failover to an older replica. The data on the lost node is kept as a separate volume, such as
+db-0/data.1.";
 
 const MOVE_EXAMPLES: &str = "\
 Examples:
   clusterctl volume move db-0/data --to node-2
 
-The task's other volumes move too. For the volumes of a running task, use `clusterctl migrate`. Ctrl-C
-only ends the waiting; a move to the volume's present node cancels the move.";
+The task's other volumes are moved as well. For a running task, use `clusterctl migrate` instead.
+Ctrl-C only stops waiting; to cancel, move the volume to the node that it is currently on.";
 
 const EXPORT_EXAMPLES: &str = "\
 Examples:
+  # Export a volume to a file
   clusterctl volume export db-0/data -o data.volume
-  clusterctl volume export db-0/data | zstd > data.volume.zst
-  clusterctl volume export db-0 -o db.volumes           all volumes of the task
 
-The file has whole file systems as they were at one moment, as a power cut would have left them. It isn't
-encrypted: `clusterctl volume backup` does that.";
+  # Export to stdout and compress
+  clusterctl volume export db-0/data | zstd > data.volume.zst
+
+  # Export all volumes of a task
+  clusterctl volume export db-0 -o db.volumes
+
+The file contains a crash-consistent snapshot of each filesystem. It is not encrypted; for encrypted
+backups, use `clusterctl volume backup`.";
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:
+  # Import a volume from a file
   clusterctl volume import db-0/data -i data.volume
-  zstd -d < data.volume.zst | clusterctl volume import db-0/data
-  clusterctl volume import db-0 -i db.volumes           all volumes in the file, with their names
 
-Nothing is overwritten: if a name is taken, the new volumes get the next free number, and the command
-prints how to give them to the task.";
+  # Import from stdin
+  zstd -d < data.volume.zst | clusterctl volume import db-0/data
+
+  # Import all volumes in a file under their original names
+  clusterctl volume import db-0 -i db.volumes
+
+Existing volumes are never overwritten. If a name is taken, the new volumes get the next free
+numeric suffix, and the command prints how to attach them to the task.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Give a task another volume
+    /// Attach a different volume to a task
     #[command(after_help = ATTACH_EXAMPLES)]
     Attach {
-        /// The volume, as `get volumes` names it
+        /// Volume name, as shown by `get volumes`
         #[arg(value_name = "VOLUME")]
         name: String,
-        /// The task that gets the volume, and the name of the volume there
+        /// Task to attach the volume to, and the volume's name in that task
         #[arg(value_name = "TASK/NAME")]
         to: String,
-        /// Check everything, change nothing
+        /// Validate the request without making changes
         #[arg(long)]
         dry_run: bool,
     },
-    /// Let a task whose node is lost continue from its replica, however old that is
+    /// Fail a task on a lost node over to its volume replica, regardless of replication lag
     #[command(after_help = FAILOVER_EXAMPLES)]
     Failover {
-        /// The task
+        /// Task to fail over
         #[arg(value_name = "TASK")]
         task: String,
-        /// Check everything, change nothing
+        /// Validate the request without making changes
         #[arg(long)]
         dry_run: bool,
     },
-    /// Move a volume whose task doesn't run to another node
+    /// Move the volume of a stopped task to another node
     #[command(after_help = MOVE_EXAMPLES)]
     Move {
-        /// The volume, as `get volumes` names it
+        /// Volume name, as shown by `get volumes`
         #[arg(value_name = "VOLUME")]
         name: String,
-        /// The destination
+        /// Target node
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Save a volume to a file, while its task runs
+    /// Export a snapshot of a volume to a file without stopping its task
     #[command(after_help = EXPORT_EXAMPLES)]
     Export {
-        /// The volume, as `get volumes` names it, or a task for all of its volumes
+        /// Volume name as shown by `get volumes`, or a task name to export all its volumes
         #[arg(value_name = "VOLUME")]
         name: String,
-        /// The file; standard output if it is - or left out
+        /// File to write, or - for stdout (default: stdout)
         #[arg(short = 'o', long = "output", value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Make a volume from a file that `export` has written
+    /// Create a volume from a file written by `volume export`
     #[command(after_help = IMPORT_EXAMPLES)]
     Import {
-        /// The new volume's name, or only the task to keep the names in the file
+        /// Name of the new volume, or a task name to keep the volume names from the file
         #[arg(value_name = "TASK[/NAME]")]
         name: String,
-        /// The file; standard input if it is - or left out
+        /// File to read, or - for stdin (default: stdin)
         #[arg(short = 'i', long = "input", value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Save volumes to an encrypted repository, while their tasks run
+    /// Back up volumes to an encrypted restic repository without stopping their tasks
     #[command(after_help = backup::BACKUP_EXAMPLES)]
     Backup(backup::Backup),
-    /// Make a volume from a backup
+    /// Restore volumes from a backup
     #[command(after_help = backup::RESTORE_EXAMPLES)]
     Restore(backup::Restore),
 }
 
-/// Runs a command of `volume`.
+/// Runs a `clusterctl volume` subcommand.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Attach { name, to, dry_run } => attach(name, to, *dry_run, client, out).await?,
@@ -169,10 +183,10 @@ pub(super) async fn attach(
     });
     let volume = attached.await?;
     let dry = dry_suffix(dry_run);
-    Ok(out.line(format_args!("volume/{name} is now {}, on {}{dry}", volume.name, volume.node))?)
+    Ok(out.line(format_args!("volume/{name} attached as {} on {}{dry}", volume.name, volume.node))?)
 }
 
-/// `-` means standard input or output, like no file at all.
+/// Maps the path `-` to `None`; both mean stdin or stdout.
 fn unless_dash(file: Option<&Path>) -> Option<&Path> {
     file.filter(|path| *path != Path::new("-"))
 }
@@ -187,7 +201,7 @@ async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Out) -> 
     Ok(())
 }
 
-/// Moves a volume and the rest of its group, and waits until they have arrived.
+/// Moves a volume and the rest of its consistency group to `node`, and waits until the move completes.
 pub(super) async fn move_to(name: &str, node: &str, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let request = MoveVolumeRequest {
         name: name.into(),
@@ -197,17 +211,17 @@ pub(super) async fn move_to(name: &str, node: &str, client: &Client, out: &mut O
     };
     let mut volume =
         client.call(async |channel| VolumesClient::new(channel).r#move(request.clone()).await).await?;
-    let what = format!("moving volume/{name} to {node}");
+    let what = format!("waiting for volume/{name} to move to {node}");
     within(client, &what, out, async |_| {
         while volume.node != node {
             ensure!(
                 volume.destination == node,
-                "volume/{name} stays on {}: a task uses it, or the move was cancelled",
+                "volume/{name} remains on {}: it is in use by a task, or the move was canceled",
                 volume.node
             );
             ensure!(
                 volume.replication_error.is_empty(),
-                "volume/{name} hasn't moved yet, and the cluster keeps trying: {}",
+                "failed to move volume/{name} (the cluster will keep retrying): {}",
                 volume.replication_error
             );
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
@@ -220,7 +234,7 @@ pub(super) async fn move_to(name: &str, node: &str, client: &Client, out: &mut O
     Ok(out.line(format_args!("volume/{name} moved to {node}"))?)
 }
 
-/// All volumes of the cluster.
+/// Lists all volumes in the cluster.
 pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Volume>> {
     let all = object::list(client, Kind::Volume, "").await?.into_iter();
     Ok(all

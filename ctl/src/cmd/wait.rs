@@ -1,4 +1,4 @@
-//! `wait`: waits until tasks have ended, are ready, or are gone.
+//! `wait`: waits until tasks exit, become ready, or are deleted.
 
 use crate::client::Client;
 use crate::object::{self, Kind, Object, bare};
@@ -16,21 +16,25 @@ use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl wait import-0                         print the exit code when the container has ended
+  # Wait for a container to exit and print its exit code
+  clusterctl wait import-0
+
+  # Wait up to 2 minutes for a task to become ready
   clusterctl wait db-0 --for ready --timeout 2m
+
+  # Wait for a task to be deleted
   clusterctl wait web-2 --for delete
 
-As `docker wait`, this prints one exit code for each task, and itself exits with 0. A move is no end.
-`clusterctl rollout status` waits for a whole workload.";
+Like `docker wait`, this prints one exit code per task and itself exits with 0. A migration does not
+count as an exit. To wait for a whole workload, use `clusterctl rollout status`.";
 
-/// The arguments of `wait`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The tasks
+    /// Tasks to wait for
     #[arg(required = true, value_name = "TASK")]
     tasks: Vec<String>,
-    /// What to wait for
+    /// Condition to wait for
     #[arg(long = "for", value_enum, default_value_t)]
     condition: Condition,
     /// Output format
@@ -40,16 +44,16 @@ pub(crate) struct Args {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 enum Condition {
-    /// The container has ended, even if it is started again
+    /// The container has exited, even if it is then restarted
     #[default]
     Exit,
-    /// The task runs and can serve
+    /// The task is running and ready
     Ready,
-    /// The task doesn't exist any more
+    /// The task has been deleted
     Delete,
 }
 
-/// Runs `wait`.
+/// Runs `clusterctl wait`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<ExitCode> {
     let mut tasks = Vec::new();
     for name in &args.tasks {
@@ -66,7 +70,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<E
         Condition::Ready => Ok(is_ready(first, now)?.then_some(None)),
         Condition::Delete => Ok(now.is_none().then_some(None)),
     };
-    let codes = within(client, "waiting", out, async |out| until(client, &tasks, judge, out).await).await?;
+    let codes = within(client, "waiting for the condition", out, async |out| until(client, &tasks, judge, out).await).await?;
     match args.output {
         Listing::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
         Listing::Json => {
@@ -78,13 +82,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> Result<E
     Ok(ExitCode::SUCCESS)
 }
 
-/// The exit code of a container that doesn't run, or that has ended since the `first` look.
+/// Returns the container's exit code if it isn't running, or if it has exited since the initial state
+/// `first`.
 fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
-    let Some(now) = now else { bail!("{} was removed before its node told an exit code", first.id) };
+    let Some(now) = now else { bail!("task {} was deleted before its node reported an exit code", first.id) };
     let has_ended = matches!(now.phase(), TaskPhase::Exited | TaskPhase::Backoff | TaskPhase::Stopped);
     match now.last_exit {
         Some(exit) if has_ended || now.last_exit != first.last_exit => Ok(Some(exit.code)),
-        None if has_ended => bail!("{} was stopped, and its node has told no exit code", now.id),
+        None if has_ended => bail!("task {} was stopped without a reported exit code", now.id),
         Some(_) | None => Ok(None),
     }
 }
@@ -92,12 +97,12 @@ fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
 fn is_ready(first: &Task, now: Option<&Task>) -> Result<bool> {
     match now.filter(|now| now.phase() != TaskPhase::Exited) {
         Some(now) => Ok(object::is_ready(now)),
-        None => bail!("{} has ended, and won't become ready", first.id),
+        None => bail!("task {} has exited or was deleted, and will not become ready", first.id),
     }
 }
 
-/// Watches tasks until `judge` has given a result for each. `judge` gets a task as it was at first, and as it is now unless it was
-/// removed.
+/// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial state and
+/// its current state, which is `None` once the task is deleted.
 pub(super) async fn until<T>(
     client: &Client,
     tasks: &[Task],

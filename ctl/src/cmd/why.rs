@@ -1,4 +1,4 @@
-//! `why`: asks the balancer why a task is where it is, or what it makes of a node.
+//! `why`: prints the balancer's explanation of a task's placement or a node's load.
 
 use crate::client::Client;
 use crate::error::Usage;
@@ -13,18 +13,22 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl why web-0           why it is on its node, why it waits, migrated or stays
-  clusterctl why node-1          its load, and why its busiest tasks stay or leave
-  clusterctl why task/node-1     a task that has a node's name
+  # Explain why a task is on its node, is pending, or was or was not migrated
+  clusterctl why web-0
 
-Contention and the cost of a migration have one unit: CPUs' worth of waiting. A task migrates when that
-lowers the contention by more than the migration costs. docs/load-balancing.md explains the numbers.";
+  # Explain a node's load, and whether its busiest tasks will be migrated
+  clusterctl why node-1
 
-/// The arguments of `why`.
+  # Select a task that has the same name as a node
+  clusterctl why task/node-1
+
+Contention and migration cost use the same unit: CPUs' worth of waiting time. A task is migrated
+when the reduction in contention exceeds the cost. See docs/load-balancing.md for details.";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// A task or a node: `web-0`, `task web-0` or `node/node-1`
+    /// Task or node, as `web-0`, `task web-0` or `node/node-1`
     #[arg(required = true, value_name = "TASK|NODE", num_args = 1..=2)]
     subject: Vec<String>,
     /// Output format
@@ -32,7 +36,7 @@ pub(crate) struct Args {
     output: Listing,
 }
 
-/// Runs `why`.
+/// Runs `clusterctl why`.
 pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let subject = match Target::parse_of(Kind::Task, &args.subject)? {
         Target { kind: Kind::Node, names } if names.len() == 1 => Subject::Node(names.concat()),
@@ -40,7 +44,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
             let is_node = args.subject == names && object::get(client, Kind::Node, &names[0]).await.is_ok();
             if is_node { Subject::Node(names.concat()) } else { Subject::Task(names.concat()) }
         }
-        Target { .. } => return Err(Usage("name one task or one node".into()).into()),
+        Target { .. } => return Err(Usage("exactly one task or node is required".into()).into()),
     };
     let request = ExplainRequest { subject: Some(subject) };
     let all = client

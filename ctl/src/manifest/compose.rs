@@ -1,4 +1,5 @@
-//! Compose files among the files of `-f`. `dray_compose` makes manifests of them, which are then checked like all others.
+//! Compose files passed with `-f`. `dray_compose` converts them to manifests, which are then validated like
+//! any other.
 
 use super::source::Source;
 use super::{Manifests, Problem};
@@ -6,27 +7,27 @@ use dray_compose::{Options, Project};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The flags of all commands that take Compose files.
+/// Flags shared by all commands that accept Compose files.
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(crate) struct ComposeArgs {
-    /// The project's name, with which the names of its workloads begin [default: the file's `name`, or its directory]
+    /// Project name, used as the prefix of workload names [default: the file's `name`, or its directory name]
     #[arg(short, long, value_name = "NAME", help_heading = "Compose files")]
     project_name: Option<String>,
-    /// Also take the services of this profile; '*' means all profiles
+    /// Enable the services of this profile; '*' enables all profiles
     #[arg(long, value_name = "NAME", help_heading = "Compose files")]
     profile: Vec<String>,
-    /// Read variables from this file instead of .env
+    /// Read environment variables from this file instead of .env
     #[arg(long, value_name = "FILE", help_heading = "Compose files")]
     env_file: Vec<PathBuf>,
 }
 
 impl Manifests {
-    /// Merges Compose files into one project and adds its documents. Returns what is wrong with them.
+    /// Merges Compose files into one project, adds the generated documents, and returns their problems.
     pub(super) fn add_project(&mut self, files: Vec<Source>, args: &ComposeArgs) -> Vec<Problem> {
         if files.is_empty() {
             let unused = Problem::of(
                 "-f",
-                "names no Compose file, so --project-name, --profile and --env-file mean nothing",
+                "no Compose file given; --project-name, --profile and --env-file apply only to Compose files",
             );
             return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused] };
         }

@@ -1,4 +1,5 @@
-//! How manifests write probes: `healthcheck: { http: { port: 8080, path: /healthz }, interval: 10s }`, or `healthcheck: none`.
+//! Manifest syntax of probes: `healthcheck: { http: { port: 8080, path: /healthz }, interval: 10s }`, or
+//! `healthcheck: none`.
 
 use dray_model::duration;
 use dray_model::health::{Check, Health, Probe, Scheme};
@@ -9,10 +10,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// The word that switches off what the image says.
+/// The value that disables the image's built-in health check.
 const NONE: &str = "none";
 
-/// A probe as it is written. Exactly one of the first four fields is set.
+/// A probe as written in a manifest. Exactly one of `http`, `tcp`, `exec` and `grpc` must be set.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Written {
@@ -87,7 +88,7 @@ fn root() -> String {
 }
 
 impl Written {
-    /// The probe; an error if it asks for nothing, or for several things.
+    /// Converts to a [`Probe`]. Fails unless exactly one check type is set.
     fn read<E: Error>(self) -> Result<Probe, E> {
         let Written { http, tcp, exec, grpc, interval, timeout, failure_threshold, start_period } = self;
         let http = http.map(|Http { port, path, scheme, headers }| {
@@ -102,9 +103,9 @@ impl Written {
                 Ok(Probe { check, interval, timeout, failure_threshold, start_period })
             }
             (Some((one, _)), Some((other, _))) => Err(E::custom(format!(
-                "has both {one} and {other}; a probe asks one question, so write one of them"
+                "both {one} and {other} are set; a probe must have exactly one check type"
             ))),
-            (None, _) => Err(E::custom("asks for nothing; write one of http, tcp, exec, grpc")),
+            (None, _) => Err(E::custom("missing check type; set one of http, tcp, exec, grpc")),
         }
     }
 
@@ -162,7 +163,7 @@ impl<'de> Visitor<'de> for ProbeOrNone {
     }
 
     fn visit_str<E: Error>(self, word: &str) -> Result<Health, E> {
-        if word == NONE { Ok(Health::Off) } else { Err(E::custom(format!("{word:?} is not {self}"))) }
+        if word == NONE { Ok(Health::Off) } else { Err(E::custom(format!("invalid value {word:?}: expected {self}"))) }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Health, A::Error> {

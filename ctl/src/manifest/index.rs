@@ -1,28 +1,28 @@
-//! Finds the line and column of each field of a document.
+//! Maps each field of a YAML document to its line and column.
 //!
-//! Aliases are not replaced by their contents here, so a small file can't become a
-//! large one. A field that isn't in the document gets the place of its parent.
+//! Aliases aren't expanded here, so a small file can't blow up in memory. A field that the document omits
+//! gets the position of its parent.
 
 use super::problem::{Place, Problem};
 use super::source::Source;
 use serde_saphyr::granit_parser::{Event, Marker, Parser, Span};
 use std::ops::Range;
 
-/// How many values one file may have.
+/// Maximum number of YAML values in one file.
 const NODES_MAX: usize = 100_000;
 
-/// One document of a file.
+/// The field positions of one YAML document.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Index {
-    /// The document's bytes in the file.
+    /// The document's byte range in the file.
     pub(super) bytes: Range<usize>,
-    /// The first line of the document, counted from one.
+    /// The document's first line (1-based).
     pub(super) line: usize,
-    /// All values. The root comes first, and every parent before its children.
+    /// All YAML values, root first and every parent before its children.
     nodes: Vec<Node>,
 }
 
-/// A value and where it is.
+/// A YAML value with its position and parent.
 #[derive(Debug, Clone)]
 struct Node {
     parent: usize,
@@ -32,7 +32,7 @@ struct Node {
     null: bool,
 }
 
-/// How a value is reached from its parent.
+/// The key or list index that leads from a parent to a value.
 #[derive(Debug, Clone, PartialEq)]
 enum Step {
     Root,
@@ -41,13 +41,12 @@ enum Step {
 }
 
 impl Index {
-    /// Whether the document is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.nodes.iter().all(|node| node.step == Step::Root && node.null)
     }
 
-    /// Where a field is: its key, or its value if it has none; else its
-    /// nearest parent.
+    /// Returns the position of a field's key, or of its value if it has no key. Falls back to the nearest
+    /// parent if the field is absent.
     pub(super) fn place(&self, field: &str) -> Place {
         let (mut at, mut rest) = (0, field);
         while let Some((child, left)) = self.descend(at, rest) {
@@ -56,7 +55,7 @@ impl Index {
         self.nodes.get(at).map_or(Place { line: self.line, column: 1 }, |node| node.key.unwrap_or(node.value))
     }
 
-    /// The child that a path goes through next, and the path from there.
+    /// Follows the first segment of `path` from node `at`. Returns the child and the remaining path.
     fn descend<'p>(&self, at: usize, path: &'p str) -> Option<(usize, &'p str)> {
         let path = path.strip_prefix('.').unwrap_or(path);
         let children = self.nodes.iter().enumerate().filter(|(i, node)| node.parent == at && *i != at);
@@ -68,19 +67,19 @@ impl Index {
             };
             rest.filter(|rest| rest.is_empty() || rest.starts_with(['.', '['])).map(|rest| (i, rest))
         });
-        // A label's name may hold dots: the longest key that fits is meant.
+        // Label keys may contain dots, so the longest matching key wins.
         matching.min_by_key(|(_, rest)| rest.len())
     }
 
-    /// The field whose value is at a place; else the field whose key is at this place.
+    /// Returns the path of the field whose value starts at `place`, or else of the field whose key does.
     pub(super) fn field_of_value(&self, place: Place) -> Option<String> {
         let value = self.nodes.iter().position(|node| node.value == place);
         value.map(|i| self.path(i)).or_else(|| self.field_of_key(place))
     }
 
-    /// The field whose key is at a place.
+    /// Returns the path of the field whose key starts at `place`.
     pub(super) fn field_of_key(&self, place: Place) -> Option<String> {
-        // The later of two equal keys is the wrong one.
+        // Of two duplicate keys, report the later one.
         self.nodes.iter().rposition(|node| node.key == Some(place)).map(|i| self.path(i))
     }
 
@@ -104,49 +103,49 @@ impl Index {
     }
 }
 
-/// The field that holds a field. Names of labels, which may hold dots, have
-/// nothing inside, so that the last step is never one of them.
+/// Returns the path of a field's parent. Label keys may contain dots, but have no nested fields, so the last
+/// segment is never a label key.
 pub(super) fn parent(path: &str) -> &str {
     path.rfind(['.', '[']).map_or("", |end| &path[..end])
 }
 
-/// The documents of a file.
+/// Splits a file into YAML documents and indexes each.
 pub(super) fn documents(source: &Source) -> Result<Vec<Index>, Problem> {
     let mut builder = Builder::default();
     for event in Parser::new_from_str(&source.text) {
         let (event, span) = event.map_err(|error| {
-            Problem::at(source, place(error.marker()), "", &format!("this is not YAML: {}", error.info()))
+            Problem::at(source, place(error.marker()), "", &format!("invalid YAML: {}", error.info()))
         })?;
         builder.event(&event, &span);
         if builder.count > NODES_MAX {
-            let problem = format!("holds more than {NODES_MAX} values, too many for a manifest");
+            let problem = format!("file exceeds the limit of {NODES_MAX} YAML values");
             return Err(Problem::at(source, place(&span.start), "", &problem));
         }
     }
     Ok(builder.finish(source.text.len()))
 }
 
-/// The place of a marker. Lines and columns are counted from one, as in editors.
+/// Converts a parser marker to a 1-based line and column, as editors show them.
 fn place(marker: &Marker) -> Place {
     Place { line: marker.line(), column: marker.col() + 1 }
 }
 
-/// Collects documents from events.
+/// Builds document indexes from YAML parser events.
 #[derive(Default)]
 struct Builder {
     documents: Vec<Index>,
-    /// Containers that are open.
+    /// Stack of sequences and mappings that haven't been closed yet.
     open: Vec<Open>,
     count: usize,
 }
 
-/// A container that is being filled.
+/// A YAML sequence or mapping that is still being parsed.
 enum Open {
-    /// A sequence: its node and the next item's number.
+    /// A sequence: its node and the index of the next item.
     Items(usize, usize),
     /// A mapping: its node, and the key whose value comes next.
     Fields(usize, Option<(String, Place)>),
-    /// Something used as a key; what is in it has no path.
+    /// A collection used as a mapping key. Its contents have no field path.
     Key,
 }
 
@@ -189,7 +188,7 @@ impl Builder {
         self.node(span, text.is_empty() || matches!(text, "~" | "null"));
     }
 
-    /// Adds a value; `None` if it is (part of) a key.
+    /// Adds a value and returns its node index, or `None` if the value is (part of) a mapping key.
     fn node(&mut self, span: &Span, null: bool) -> Option<usize> {
         self.count += 1;
         let (parent, step, key) = match self.open.last_mut() {

@@ -1,5 +1,5 @@
-//! Turns text into a [`Manifest`], and checks its fields and their types. Every error
-//! names its field, which is found by the error's line and column.
+//! Deserializes text into a [`Manifest`], checking field names and types. Every error names its field, which
+//! is looked up by the error's line and column.
 
 use super::index::{self, Index};
 use super::problem::{Place, Problem};
@@ -13,24 +13,23 @@ use serde::de::DeserializeOwned;
 use serde_saphyr::{Error, MessageFormatter, UserMessageFormatter};
 use std::sync::Arc;
 
-/// A document of any kind.
+/// A parsed workload, secret or config document.
 pub(super) enum Parsed {
     Workload(Box<Document>),
     Secret(SecretDocument),
 }
 
-/// The documents of a file in their order, without empty ones. Fails if the file isn't
-/// YAML.
+/// Parses the non-empty documents of a file, in order. Fails if the file isn't valid YAML.
 pub(super) fn documents(source: &Arc<Source>) -> Result<Vec<Result<Parsed, Vec<Problem>>>, Problem> {
     let indices = index::documents(source)?;
     Ok(indices.into_iter().filter(|index| !index.is_empty()).map(|index| document(source, index)).collect())
 }
 
 fn document(source: &Arc<Source>, index: Index) -> Result<Parsed, Vec<Problem>> {
-    // Blank lines in place of what precedes keep the line numbers right.
+    // Pad with blank lines so that errors have the line numbers of the whole file.
     let text = "\n".repeat(index.line - 1) + &source.text[index.bytes.clone()];
     let explained = |error| problems(source, &index, &error);
-    // What is wrong with a document of no known kind is said as for a workload.
+    // A document of unknown kind is parsed as a workload, which reports the error.
     let kind = match read::<Head>(&text).map(|head| head.kind) {
         Ok(ManifestKind::Secret) => Some(Kind::Secret),
         Ok(ManifestKind::Config) => Some(Kind::Config),
@@ -87,13 +86,14 @@ fn problems(source: &Source, index: &Index, error: &Error) -> Vec<Problem> {
     std::iter::once(first.clone()).chain(hinted.filter(|problem| *problem != first)).collect()
 }
 
-/// The field that says how to read the rest of a document.
+/// The `kind` field alone, which determines how the rest of the document is parsed.
 #[derive(Deserialize)]
 struct Head {
     kind: ManifestKind,
 }
 
-/// A manifest that a person has written, or `get -o yaml`. The latter has a status, too: it says what was read.
+/// A workload manifest as written by a user or by `get -o yaml`. The latter adds a `status` that identifies
+/// the version it read.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Written {
@@ -105,18 +105,19 @@ struct Written {
     status: Status,
 }
 
-/// What `get -o yaml` says of the version that it has read. Everything else is passed over.
+/// The part of `status` in `get -o yaml` output that identifies the stored version. Other status fields are
+/// ignored.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct Status {
-    /// Changes with every write.
+    /// Version tag that changes with every write to the workload.
     #[serde(default)]
     pub(crate) etag: String,
-    /// The revision of the template.
+    /// Revision of the workload's template.
     #[serde(default)]
     pub(crate) revision: u64,
 }
 
-/// Limits for parsing. A manifest is small; what aliases repeat counts as if it were written.
+/// Resource limits for the YAML parser. Expanded aliases count toward the limits.
 fn options() -> serde_saphyr::Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
@@ -135,7 +136,7 @@ fn options() -> serde_saphyr::Options {
     }
 }
 
-/// Turns a parser's error into a problem with a field, in words for people.
+/// Converts a parser error into a user-facing problem that names the field.
 fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
     let error = innermost(error);
     let place = place_of(error).unwrap_or(Place { line: index.line, column: 1 });
@@ -149,7 +150,7 @@ fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
         Error::SerdeMissingField { field, .. } => return missing(source, index, place, field),
         Error::DuplicateMappingKey { key, .. } => {
             let key = key.clone().unwrap_or_default();
-            (index.field_of_key(place).unwrap_or(key), "is given twice".into())
+            (index.field_of_key(place).unwrap_or(key), "duplicate field".into())
         }
         Error::SerdeUnknownVariant { variant, expected, .. } => {
             let advice =
@@ -158,12 +159,12 @@ fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
         }
         Error::SerdeInvalidType { unexpected, expected, .. }
         | Error::SerdeInvalidValue { unexpected, expected, .. } => {
-            (value(), format!("expected {expected}, but this is {unexpected}"))
+            (value(), format!("expected {expected}, got {unexpected}"))
         }
-        Error::InvalidScalar { .. } if source.ends_at(place) => (value(), "has no value".into()),
+        Error::InvalidScalar { .. } if source.ends_at(place) => (value(), "missing value".into()),
         Error::InvalidScalar { ty, .. } => (value(), format!("expected {}", scalar(ty))),
         Error::Unexpected { expected, .. } => (value(), format!("expected {}", shape(expected))),
-        Error::NullIntoString { .. } => (value(), "has no value; write \"\" for an empty text".into()),
+        Error::NullIntoString { .. } => (value(), "missing value; use \"\" for an empty string".into()),
         Error::Message { msg, .. } => (value(), msg.clone()),
         other => (value(), UserMessageFormatter.format_message(other).into_owned()),
     };
@@ -174,38 +175,37 @@ fn explain(source: &Source, index: &Index, error: &Error) -> Problem {
     }
 }
 
-/// The problem that a required field is missing. Its place is the mapping that should
-/// have the field.
+/// Builds the problem for a missing required field, positioned at the mapping that should contain it.
 fn missing(source: &Source, index: &Index, place: Place, field: &str) -> Problem {
     let parent = match index.field_of_key(place) {
         Some(key) => index::parent(&key).to_owned(),
         None => index.field_of_value(place).unwrap_or_default(),
     };
     let path = if parent.is_empty() { field.to_owned() } else { format!("{parent}.{field}") };
-    Problem::at(source, index.place(&parent), &path, "is missing")
+    Problem::at(source, index.place(&parent), &path, "missing required field")
 }
 
-/// Describes a type of single values for people.
+/// Describes a Rust scalar type in user-facing terms.
 fn scalar(ty: &str) -> &str {
     match ty {
-        "u16" => "a whole number from 0 to 65535",
-        "u32" | "u64" => "a whole number, zero or more",
+        "u16" => "an integer from 0 to 65535",
+        "u32" | "u64" => "a non-negative integer",
         "bool" => "true or false",
         other => other,
     }
 }
 
-/// Describes a YAML construct for people.
+/// Describes an expected YAML construct in user-facing terms.
 fn shape(expected: &str) -> &str {
     match expected {
         "string scalar" => "a single value",
         "sequence start" => "a list: one `- item` per line, or [item, item]",
-        "mapping start" => "fields: one `name: value` per line",
+        "mapping start" => "a mapping: one `name: value` per line",
         other => other,
     }
 }
 
-/// The error without its wrappers.
+/// Unwraps snippet and alias errors to get the underlying parser error.
 fn innermost(error: &Error) -> &Error {
     match error.without_snippet() {
         Error::AliasError { error, .. } => innermost(error),
@@ -213,7 +213,7 @@ fn innermost(error: &Error) -> &Error {
     }
 }
 
-/// Suggests the name that was probably meant, or lists all known names.
+/// Returns a "did you mean" hint for a misspelled name, or else lists all valid names.
 fn meant(written: &str, known: &[&str]) -> String {
     match suggest::nearest(written, known) {
         Some(name) => format!("did you mean {name:?}?"),

@@ -1,36 +1,36 @@
-//! Problems with manifests, as text for people.
+//! User-facing manifest errors, with file position, field path and source snippet.
 
 use super::source::Source;
 use crate::output::escape::printable;
 use std::fmt;
 
-/// A place in a file, counted from one.
+/// A 1-based line and column in a manifest file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// The line.
     pub(crate) line: usize,
-    /// The column, in characters.
+    /// Counted in characters, not bytes.
     pub(crate) column: usize,
 }
 
-/// A problem with a manifest.
+/// One parse or validation error in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problem {
     /// `file`, or `file:line:column`.
     at: String,
-    /// The path of the field; empty if the problem is with the whole file.
+    /// The field path; empty if the problem concerns the whole file.
     field: String,
     problem: String,
     snippet: Option<String>,
 }
 
 impl Problem {
-    /// A problem with a whole file.
+    /// Creates a problem that concerns a whole file.
     pub(super) fn of(name: &str, problem: &str) -> Problem {
         Problem { at: name.into(), field: String::new(), problem: problem.into(), snippet: None }
     }
 
-    /// A problem in a Compose file. The line isn't quoted, because such files often contain passwords.
+    /// Creates a problem in a Compose file. It has no source snippet, because Compose files often contain
+    /// passwords.
     pub(crate) fn in_compose(place: &dray_compose::Place, problem: &str) -> Problem {
         let at = match place.line {
             0 => place.file.name.clone(),
@@ -39,7 +39,7 @@ impl Problem {
         Problem { at, field: place.field.clone(), problem: problem.into(), snippet: None }
     }
 
-    /// A problem at a place in a file.
+    /// Creates a problem at a line and column of a manifest file.
     pub(super) fn at(source: &Source, place: Place, field: &str, problem: &str) -> Problem {
         if let Some(manifest) = &source.made_from {
             return Problem::in_compose(manifest.origin(field), problem);
@@ -67,7 +67,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// All problems with the manifests of a command. Nothing was changed.
+/// All problems in the manifests passed to one command. The cluster is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problems(pub(crate) Vec<Problem>);
 
@@ -75,7 +75,7 @@ impl std::error::Error for Problems {}
 
 impl fmt::Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// How many problems are printed at most.
+        /// Maximum number of problems to print.
         const SHOWN: usize = 20;
         for (i, problem) in self.0.iter().take(SHOWN).enumerate() {
             write!(f, "{}{problem}", if i > 0 { "\n" } else { "" })?;
@@ -83,12 +83,12 @@ impl fmt::Display for Problems {
         match self.0.len() {
             0..=1 => Ok(()),
             count @ 2..=SHOWN => write!(f, "\n{count} problems; nothing was changed"),
-            count => write!(f, "\n{count} problems, the first {SHOWN} shown; nothing was changed"),
+            count => write!(f, "\n{count} problems (showing the first {SHOWN}); nothing was changed"),
         }
     }
 }
 
-/// The line of a problem, with a mark under its column. Only a part of a long line is shown.
+/// Renders a source line with carets under the problem's column. Long lines are cropped.
 fn snippet(line: &str, place: Place) -> String {
     const WIDTH: usize = 100;
     let first = place.column.saturating_sub(WIDTH / 2).max(1);
@@ -100,13 +100,13 @@ fn snippet(line: &str, place: Place) -> String {
     format!("  {number} | {shown}\n  {} | {mark}{}", " ".repeat(number.len()), "^".repeat(length))
 }
 
-/// How many characters the word at a column has, at least one.
+/// Returns the length in characters of the word that starts at `column`, at least 1.
 fn word_length(line: &str, column: usize) -> usize {
     let word = line.chars().skip(column - 1).take(40);
     word.take_while(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '/')).count().max(1)
 }
 
-/// Replaces characters that would control the terminal, and cuts long texts.
+/// Replaces terminal control characters and truncates long text.
 fn shortened(text: &str) -> String {
     const LENGTH: usize = 400;
     let mut short = printable(&text.chars().take(LENGTH).collect::<String>(), "\n");

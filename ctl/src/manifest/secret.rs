@@ -1,4 +1,4 @@
-//! Documents of the kinds `Secret` and `Config`.
+//! Parses `Secret` and `Config` manifests.
 
 use super::API_VERSION;
 use base64::Engine as _;
@@ -10,17 +10,16 @@ use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A secret or a configuration with its values.
+/// A parsed secret or config, with its values.
 #[derive(Clone)]
 pub(crate) struct SecretDocument {
-    /// The kind and the name.
     pub(crate) id: SecretId,
-    /// The values, in the clear.
+    /// Keys and their plaintext values.
     pub(crate) entries: Entries,
 }
 
 impl fmt::Debug for SecretDocument {
-    /// Leaves the values out.
+    /// Omits the values, so that secrets can't leak into logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.id)
     }
@@ -46,10 +45,10 @@ struct Metadata {
 }
 
 impl Written {
-    /// Decodes the values. The error is the first thing that is wrong.
+    /// Decodes and validates the values, returning the first violation as the error.
     pub(super) fn check(self, kind: Kind) -> Result<SecretDocument, Violation> {
         if self.api_version != API_VERSION {
-            return Err(Violation { field: "apiVersion".into(), problem: format!("write {API_VERSION}") });
+            return Err(Violation { field: "apiVersion".into(), problem: format!("must be {API_VERSION}") });
         }
         let mut entries: Entries = self.data.into_iter().map(|(key, text)| (key, text.into())).collect();
         for (key, text) in self.binary_data {
@@ -57,9 +56,9 @@ impl Written {
                 |problem: &str| Violation { field: format!("binaryData.{key}"), problem: problem.into() };
             let bytes = BASE64
                 .decode(text.split_whitespace().collect::<String>())
-                .map_err(|_| wrong("is not base64"))?;
+                .map_err(|_| wrong("invalid base64"))?;
             if entries.insert(key.clone(), bytes).is_some() {
-                return Err(wrong("is in `data`, too"));
+                return Err(wrong("key is also set in `data`"));
             }
         }
         let id = SecretId { kind, name: self.metadata.name };

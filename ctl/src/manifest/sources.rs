@@ -1,11 +1,12 @@
-//! How manifests write variables and files, which may come from a `secret` or from a `config`.
+//! Manifest syntax of environment variables and mounted files, whose values may come from a `secret` or a
+//! `config`.
 
 use dray_model::secret::{File, Kind, OnChange, Source};
 use dray_model::spec::EnvVar;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Reads and writes an item of `env`.
+/// Serde adapter for an item of a container's `env` list.
 pub(super) mod variable {
     use super::*;
 
@@ -33,7 +34,7 @@ pub(super) mod variable {
     }
 }
 
-/// Reads and writes an item of `files`.
+/// Serde adapter for an item of a container's `files` list.
 pub(super) mod file {
     use super::*;
 
@@ -61,12 +62,12 @@ pub(super) mod file {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<File, D::Error> {
         let Written { path, secret, config, mode, owner, on_change } = Written::deserialize(from)?;
         let wrong = |problem| Error::custom(format!("{path}: {problem}"));
-        let source = source(secret, config)?.ok_or_else(|| wrong("add `secret` or `config`"))?;
+        let source = source(secret, config)?.ok_or_else(|| wrong("either `secret` or `config` is required"))?;
         let mode =
             mode.map_or(Ok(File::DEFAULT_MODE), |text| u32::from_str_radix(text.trim_start_matches("0o"), 8));
-        let mode = mode.map_err(|_| wrong("write `mode` in octal digits, such as \"0440\""))?;
+        let mode = mode.map_err(|_| wrong("`mode` must be octal, such as \"0440\""))?;
         let (uid, gid) = ids(owner.as_deref().unwrap_or("0"))
-            .ok_or_else(|| wrong("write `owner` in numbers: UID or UID:GID"))?;
+            .ok_or_else(|| wrong("`owner` must be a numeric UID or UID:GID"))?;
         Ok(File { path, source, mode, uid, gid, on_change })
     }
 
@@ -76,7 +77,7 @@ pub(super) mod file {
     }
 }
 
-/// The fields `secret` and `config` for a source.
+/// Converts a value source to the manifest fields `[secret, config]`, exactly one of which is set.
 fn fields(source: &Source) -> [Option<String>; 2] {
     [Kind::Secret, Kind::Config].map(|kind| (source.id.kind == kind).then(|| source.reference()))
 }
@@ -86,6 +87,6 @@ fn source<E: Error>(secret: Option<String>, config: Option<String>) -> Result<Op
         (None, None) => Ok(None),
         (Some(secret), None) => Ok(Some(Source::new(Kind::Secret, &secret))),
         (None, Some(config)) => Ok(Some(Source::new(Kind::Config, &config))),
-        (Some(_), Some(_)) => Err(E::custom("write `secret` or `config`, not both")),
+        (Some(_), Some(_)) => Err(E::custom("`secret` and `config` are mutually exclusive")),
     }
 }

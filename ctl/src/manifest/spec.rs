@@ -1,8 +1,9 @@
-//! How manifests write a workload's spec: the names of fields and values, and the defaults of what is left out.
+//! Manifest syntax of a workload spec: field names, enum values and defaults.
 //!
-//! Each private type describes how manifests write the type of the same name in [`dray_model`]. Serde reads and writes the
-//! model's type by this description (`remote`), so nothing needs to be converted. The compiler reports a field or value that
-//! is missing here. The schedulers' log uses the model's own names, so a change of this file can't change the log.
+//! Each private type is a serde `remote` definition for the type of the same name in [`dray_model`]. Serde
+//! reads and writes the model type directly, so no conversion is needed, and the compiler reports any field
+//! or variant that is missing here. The Raft log uses the model's own names, so changing this file can't
+//! change the log format.
 
 use super::{health, sources};
 use dray_model::duration;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A workload's spec that is read and written as in a manifest.
+/// A workload spec that serializes in manifest syntax.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Spec(#[serde(with = "WorkloadSpec")] pub(crate) spec::WorkloadSpec);
@@ -32,7 +33,8 @@ impl TryFrom<wire::WorkloadSpec> for Spec {
     }
 }
 
-/// Makes a module that reads and writes a list by the description of its items. Serde can do that only for a single value.
+/// Generates a serde `with` module for a list of a `remote` type. Serde supports `remote` only for single
+/// values.
 macro_rules! list {
     ($module:ident, $item:ty, $description:literal) => {
         mod $module {
@@ -484,7 +486,7 @@ struct CheckpointPolicy {
     keep: u32,
 }
 
-/// Makes a module that reads and writes a policy that may be left out, by its description.
+/// Generates a serde `with` module for an optional policy of a `remote` type.
 macro_rules! optional {
     ($module:ident, $policy:ty, $description:literal) => {
         mod $module {
@@ -698,7 +700,7 @@ mod tests {
         })
     }
 
-    /// A spec with every field, none of which has its default value.
+    /// A spec with every field set to a non-default value.
     fn full() -> spec::WorkloadSpec {
         spec::WorkloadSpec {
             kind: spec::WorkloadKind::Cron,

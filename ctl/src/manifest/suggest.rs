@@ -1,6 +1,6 @@
-//! Finds the name that was probably meant.
+//! "Did you mean" suggestions for misspelled field names and values.
 
-/// The known name that is most similar to what was written; `None` if no name is similar.
+/// Returns the known name closest to `written`, or `None` if no name is close enough.
 pub(super) fn nearest<'k>(written: &str, known: &[&'k str]) -> Option<&'k str> {
     let limit = 1 + written.chars().count() / 4;
     let distance = |name: &str| {

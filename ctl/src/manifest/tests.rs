@@ -1,4 +1,4 @@
-//! Tables of what is refused, and what is said about it.
+//! Table-driven tests of invalid manifests and their error messages.
 
 use super::*;
 use std::collections::BTreeSet;
@@ -20,7 +20,8 @@ spec:
           limits: {cpu: 500m, memory: 64Mi}
 ";
 
-/// Loads files of a directory; problems name them by their path in it.
+/// Writes `files` to a temporary directory and loads `arguments` from it. Paths in errors are relative to
+/// that directory.
 fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Document>, String> {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
@@ -48,8 +49,7 @@ fn a_status_is_passed_over() {
     assert_eq!(documents[0].manifest, load_text(GOOD).unwrap()[0].manifest);
 }
 
-/// A line of the good manifest, what is written instead, and the first line of
-/// what is said about it.
+/// Invalid manifests: text to replace in `GOOD`, its replacement, and the expected first line of the error.
 const REFUSED: &[(&str, &str, &str)] = &[
     // Unknown and missing fields.
     ("  replicas: 1", "  replcas: 1", "7:3: spec.replcas: unknown field; did you mean \"replicas\"?"),
@@ -68,17 +68,17 @@ const REFUSED: &[(&str, &str, &str)] = &[
         "{cpus: 1}",
         "13:20: spec.template.containers[0].resources.limits.cpus: unknown field; did you mean \"cpu\"?",
     ),
-    ("apiVersion: dray/v1\n", "", "1:1: apiVersion: is missing"),
-    ("        image: redis:7\n", "", "10:9: spec.template.containers[0].image: is missing"),
-    ("metadata:\n  name: redis", "metadata: {}", "3:1: metadata.name: is missing"),
-    ("  replicas: 1", "  replicas: 1\n  replicas: 2", "8:3: spec.replicas: is given twice"),
+    ("apiVersion: dray/v1\n", "", "1:1: apiVersion: missing required field"),
+    ("        image: redis:7\n", "", "10:9: spec.template.containers[0].image: missing required field"),
+    ("metadata:\n  name: redis", "metadata: {}", "3:1: metadata.name: missing required field"),
+    ("  replicas: 1", "  replicas: 1\n  replicas: 2", "8:3: spec.replicas: duplicate field"),
     // Wrong types.
-    ("  replicas: 1", "  replicas: three", "7:13: spec.replicas: expected a whole number, zero or more"),
-    ("  replicas: 1", "  replicas: -1", "7:13: spec.replicas: expected a whole number, zero or more"),
-    ("  replicas: 1", "  replicas: 1.5", "7:13: spec.replicas: expected a whole number, zero or more"),
+    ("  replicas: 1", "  replicas: three", "7:13: spec.replicas: expected a non-negative integer"),
+    ("  replicas: 1", "  replicas: -1", "7:13: spec.replicas: expected a non-negative integer"),
+    ("  replicas: 1", "  replicas: 1.5", "7:13: spec.replicas: expected a non-negative integer"),
     ("  replicas: 1", "  replicas: [1]", "7:13: spec.replicas: expected a single value"),
-    ("  replicas: 1", "  replicas: # none", "7:11: spec.replicas: has no value"),
-    ("  name: redis", "  name:", "4:7: metadata.name: has no value; write \"\" for an empty text"),
+    ("  replicas: 1", "  replicas: # none", "7:11: spec.replicas: missing value"),
+    ("  name: redis", "  name:", "4:7: metadata.name: missing value; use \"\" for an empty string"),
     (
         "  type: service",
         "  type: servce",
@@ -98,7 +98,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "      - name: main",
         "      - name: main\n        ports: [{port: 70000}]",
-        "11:24: spec.template.containers[0].ports[0].port: expected a whole number from 0 to 65535",
+        "11:24: spec.template.containers[0].ports[0].port: expected an integer from 0 to 65535",
     ),
     // Probes.
     (
@@ -114,30 +114,30 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "      - name: main",
         "      - name: main\n        healthcheck: {tcp: {port: 70000}}",
-        "11:35: spec.template.containers[0].healthcheck.tcp.port: expected a whole number from 0 to 65535",
+        "11:35: spec.template.containers[0].healthcheck.tcp.port: expected an integer from 0 to 65535",
     ),
     (
         "      - name: main",
         "      - name: main\n        healthcheck: {tcp: {port: 80}, http: {port: 80}}",
-        "11:22: spec.template.containers[0].healthcheck: has both http and tcp; a probe asks one question, so write one of them",
+        "11:22: spec.template.containers[0].healthcheck: both http and tcp are set; a probe must have exactly one check type",
     ),
     (
         "      - name: main",
         "      - name: main\n        livenessProbe: {interval: 5s}",
-        "11:24: spec.template.containers[0].livenessProbe: asks for nothing; write one of http, tcp, exec, grpc",
+        "11:24: spec.template.containers[0].livenessProbe: missing check type; set one of http, tcp, exec, grpc",
     ),
     (
         "      - name: main",
         "      - name: main\n        healthcheck: nope",
-        "11:22: spec.template.containers[0].healthcheck: \"nope\" is not a probe such as {tcp: {port: 8080}}, or none",
+        "11:22: spec.template.containers[0].healthcheck: invalid value \"nope\": expected a probe such as {tcp: {port: 8080}}, or none",
     ),
     (
         "      - name: main",
         "      - name: main\n        healthcheck: {tcp: {port: 80}, timeout: 1m}",
         "11:40: spec.template.containers[0].healthcheck.timeout: 1m is longer than the interval (10s)",
     ),
-    // Wrong meanings.
-    ("apiVersion: dray/v1", "apiVersion: v1", "1:1: apiVersion: \"v1\": write dray/v1"),
+    // Validation errors.
+    ("apiVersion: dray/v1", "apiVersion: v1", "1:1: apiVersion: unsupported version \"v1\": must be dray/v1"),
     ("  replicas: 1", "  replicas: 99999", "7:3: spec.replicas: 99999 is more than 10000"),
     (
         "  name: redis",
@@ -173,12 +173,12 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "    containers:",
         "\tcontainers:",
-        "9:2: this is not YAML: tabs disallowed within this context (block indentation)",
+        "9:2: invalid YAML: tabs disallowed within this context (block indentation)",
     ),
-    ("metadata:", "metadata: *nope", "3:11: this is not YAML: while parsing node, found unknown anchor"),
-    (GOOD, "just text", "1:1: expected fields: one `name: value` per line"),
-    (GOOD, "[1, 2]", "1:1: expected fields: one `name: value` per line"),
-    (GOOD, "{", "1:1: this is not YAML: unclosed bracket '{'"),
+    ("metadata:", "metadata: *nope", "3:11: invalid YAML: while parsing node, found unknown anchor"),
+    (GOOD, "just text", "1:1: expected a mapping: one `name: value` per line"),
+    (GOOD, "[1, 2]", "1:1: expected a mapping: one `name: value` per line"),
+    (GOOD, "{", "1:1: invalid YAML: unclosed bracket '{'"),
 ];
 
 #[test]
@@ -287,7 +287,7 @@ fn all_problems_of_all_documents_are_told() {
 #[test]
 fn a_name_may_be_used_once() {
     let problem = load_files(&[("a.yaml", GOOD), ("b.yaml", GOOD)], &["a.yaml", "b.yaml"]).unwrap_err();
-    let expected = "b.yaml:4:3: metadata.name: \"redis\" was described already at a.yaml:4";
+    let expected = "b.yaml:4:3: metadata.name: \"redis\" is already defined at a.yaml:4";
     assert!(problem.starts_with(expected), "{problem}");
 }
 
@@ -305,20 +305,20 @@ fn a_directory_is_read_in_order() {
     ];
     assert_eq!(names(&load_files(&files, &["."]).unwrap()), ["a", "b", "j"]);
     let problem = load_files(&[("x.txt", "")], &["."]).unwrap_err();
-    assert!(problem.contains("there is no *.yaml, *.yml or *.json"), "{problem}");
+    assert!(problem.contains("contains no *.yaml, *.yml or *.json"), "{problem}");
 }
 
 #[test]
 fn what_cannot_be_read_is_said_without_a_line() {
-    assert!(load_text("").unwrap_err().contains("a.yaml: holds no document"));
-    assert!(load_text("# nothing\n---\n---\n").unwrap_err().contains("holds no document"));
+    assert!(load_text("").unwrap_err().contains("a.yaml: no manifests found"));
+    assert!(load_text("# nothing\n---\n---\n").unwrap_err().contains("no manifests found"));
     let problem = load_files(&[], &["none.yaml"]).unwrap_err();
-    assert!(problem.starts_with("none.yaml: can't open: No such file"), "{problem}");
+    assert!(problem.starts_with("none.yaml: failed to open file: No such file"), "{problem}");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.yaml");
     std::fs::write(&path, [b'a', b'\n', b'b', 0xff]).unwrap();
     let problem = load(&[path.display().to_string()], &Default::default()).unwrap_err().to_string();
-    assert!(problem.ends_with("a.yaml:2: is not UTF-8 text"), "{problem}");
+    assert!(problem.ends_with("a.yaml:2: invalid UTF-8"), "{problem}");
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn a_huge_file_is_refused_without_reading_it() {
     let path = dir.path().join("a.yaml");
     std::fs::File::create(&path).unwrap().set_len(100 << 30).unwrap();
     let problem = load(&[path.display().to_string()], &Default::default()).unwrap_err().to_string();
-    assert!(problem.ends_with("is larger than 4 MiB, the limit for a manifest"), "{problem}");
+    assert!(problem.ends_with("file exceeds the manifest size limit of 4 MiB"), "{problem}");
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn what_would_blow_up_is_refused_quickly() {
         assert!(problem.starts_with("a.yaml:"), "{problem:.200}");
     }
     assert!(began.elapsed() < std::time::Duration::from_secs(20), "{:?}", began.elapsed());
-    // An honest alias is fine.
+    // Ordinary use of an alias is accepted.
     assert!(load_text(&GOOD.replace("metadata:\n  name: redis", labels)).is_ok());
 }
 
@@ -373,7 +373,7 @@ fn the_examples_are_good() {
     load(&[examples.display().to_string()], &Default::default()).unwrap();
 }
 
-/// The places of all mappings in a document.
+/// Returns the JSON pointers of all mappings in a document.
 fn mappings(value: &serde_json::Value, place: &str) -> Vec<String> {
     let within = |key: String, value| mappings(value, &format!("{place}/{key}"));
     match value {
@@ -388,13 +388,14 @@ fn mappings(value: &serde_json::Value, place: &str) -> Vec<String> {
     }
 }
 
-/// A probe has one of these fields. The page shows one, and names the others beside it.
+/// The mutually exclusive check types of a probe. The manifest reference shows one and only mentions the
+/// others.
 const CHECKS: [&str; 4] = ["http", "tcp", "exec", "grpc"];
 
-/// A mapping that is given a field that nothing has names all that it may have when it is refused.
+/// Adds an unknown field to each mapping, and takes the list of valid fields from the resulting error.
 #[test]
 fn the_page_about_manifests_has_every_field() {
-    // The first manifest is a service. The others have what services don't have.
+    // The first manifest is a service. The others show fields that services don't have.
     let manifests = crate::cmd::explain::manifest().split("\n---\n");
     let manifests: Vec<serde_json::Value> =
         manifests.map(|manifest| serde_saphyr::from_str(manifest).unwrap()).collect();
@@ -406,7 +407,7 @@ fn the_page_about_manifests_has_every_field() {
         if is_repeat(&place) {
             continue;
         }
-        // The items of a list show their fields together: a variable has a value, a secret or a config.
+        // Combine the fields of all list items: an env var has only one of value, secret and config.
         let list = place.rsplit_once('/').and_then(|(parent, _)| page.pointer(parent)?.as_array());
         let all = manifests.iter().filter_map(|page| page.pointer(&place)).chain(list.into_iter().flatten());
         let all = all.filter_map(serde_json::Value::as_object);
@@ -453,11 +454,11 @@ fn the_page_about_manifests_shows_the_defaults() {
 fn no_problem_with_a_secret_shows_its_value() {
     for (body, problem) in [
         ("dta: {a: hunter2}", "a.yaml:4:1: dta: unknown field"),
-        ("data: hunter2", "a.yaml:4:7: data: expected fields"),
+        ("data: hunter2", "a.yaml:4:7: data: expected a mapping"),
         ("data: {a: 'hunter2}", "a.yaml:4:"),
         ("data: {a=hunter2: x}", "a key is a file's name"),
-        ("binaryData: {a: hunter2}", "binaryData.a: is not base64"),
-        ("data: {a: hunter2}\nbinaryData: {a: AAAA}", "binaryData.a: is in `data`, too"),
+        ("binaryData: {a: hunter2}", "binaryData.a: invalid base64"),
+        ("data: {a: hunter2}\nbinaryData: {a: AAAA}", "binaryData.a: key is also set in `data`"),
     ] {
         let said = load_text(&format!("apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\n{body}\n"))
             .unwrap_err();

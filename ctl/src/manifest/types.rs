@@ -1,4 +1,4 @@
-//! The parts of a manifest around the workload's spec.
+//! The top-level fields of a manifest: API version, kind and metadata.
 
 use super::Spec;
 use dray_model::spec::Labels;
@@ -7,28 +7,24 @@ use serde::{Deserialize, Serialize};
 /// The `apiVersion` of every manifest.
 pub(crate) const API_VERSION: &str = "dray/v1";
 
-/// One YAML document.
+/// A workload manifest: one YAML document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct Manifest {
     /// Always [`API_VERSION`].
     pub(crate) api_version: String,
-    /// What the document describes.
     pub(crate) kind: ManifestKind,
-    /// The workload's name and labels.
     pub(crate) metadata: Metadata,
-    /// What the workload runs.
     pub(crate) spec: Spec,
 }
 
-/// What a document describes.
+/// The kind of object that a manifest defines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ManifestKind {
-    /// A workload.
     Workload,
-    /// Passwords and keys for containers.
+    /// Sensitive values for containers, such as passwords and keys.
     Secret,
-    /// Settings for containers.
+    /// Non-sensitive settings for containers.
     Config,
 }
 
@@ -36,7 +32,6 @@ pub(crate) enum ManifestKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Metadata {
-    /// The workload's name.
     pub(crate) name: String,
     /// Labels by which users select workloads and tasks.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]

@@ -1,4 +1,4 @@
-//! Checkpoints: tasks as they were at one moment.
+//! Display of checkpoints: point-in-time snapshots of a task's state.
 
 use super::{ApiObject, Cells, Facts, Interest, Kind};
 use crate::manifest::Spec;
@@ -19,7 +19,7 @@ impl ApiObject for wire::Checkpoint {
         Facts {
             names: ["checkpoint", "checkpoints", "cp"],
             columns: &["NAME", "TASK", "PHASE", "SIZE", "FREEZE", "NODES", "REASON", "AGE"],
-            wide_columns: &["BASE", "ON", "MEMORY", "TOOK", "DIGEST", "FAILURE"],
+            wide_columns: &["BASE", "STORED ON", "MEMORY", "DURATION", "DIGEST", "FAILURE"],
             parts: &[Kind::Event],
             latest: 10,
             delete: Some(|channel, deletion| {
@@ -54,7 +54,7 @@ impl ApiObject for wire::Checkpoint {
                 size_bytes: file.size_bytes,
                 at: rfc3339(file.at_ms),
             }),
-            // Nothing is measured before there is a file.
+            // Statistics exist only once the checkpoint file does.
             figures: file.and(self.figures).map(FiguresView::from),
             holders: &self.holders,
             created_at: rfc3339(self.created_ms),
@@ -94,7 +94,7 @@ impl ApiObject for wire::Checkpoint {
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let subject = self.subject.clone().unwrap_or_default();
         let file = self.file.clone().unwrap_or_default();
-        let goes_on = if self.leave_running { "went on" } else { "was stopped by it" };
+        let goes_on = if self.leave_running { "left running" } else { "stopped" };
         let mut text = fields(&[
             ("Name", self.name.clone()),
             ("Task", format!("{} (revision {}, epoch {})", subject.task, subject.revision, self.epoch)),
@@ -105,14 +105,14 @@ impl ApiObject for wire::Checkpoint {
             ("Failure", reason(&self.failure).to_owned()),
             ("Reason", word::origin(self.reason()).to_owned()),
             ("Base", subject.base.clone()),
-            ("Task then", if file.digest.is_empty() { String::new() } else { goes_on.to_owned() }),
-            ("Taken on", self.node.clone()),
-            ("Asked for", when(self.created_ms, now_ms)),
-            ("Shows", when(file.at_ms, now_ms)),
+            ("Task after checkpoint", if file.digest.is_empty() { String::new() } else { goes_on.to_owned() }),
+            ("Source node", self.node.clone()),
+            ("Requested", when(self.created_ms, now_ms)),
+            ("Captured", when(file.at_ms, now_ms)),
             ("Size", known(file.size_bytes, bytes)),
             ("Digest", file.digest.clone()),
             ("Nodes", self.holders.join(", ")),
-            ("Figures", figures(self)),
+            ("Statistics", figures(self)),
         ]);
         let log: Vec<&str> = self.failure.lines().skip(1).collect();
         if !log.is_empty() {
@@ -149,19 +149,19 @@ impl ApiObject for wire::Checkpoint {
     }
 }
 
-/// The phase of a checkpoint, and whether all nodes that had its file are lost.
+/// Formats a checkpoint's phase, with `,lost` appended if no remaining node has its file.
 fn status(checkpoint: &wire::Checkpoint) -> String {
     let phase = title(word::checkpoint_phase(checkpoint.phase()));
     let lost = checkpoint.phase() == CheckpointPhase::Ready && checkpoint.holders.is_empty();
     if lost { format!("{phase},lost") } else { phase }
 }
 
-/// What was measured of a checkpoint, on one line.
+/// Formats a checkpoint's statistics on one line.
 pub(crate) fn figures(checkpoint: &wire::Checkpoint) -> String {
     let figures = checkpoint.figures.unwrap_or_default();
     let parts = [
         ("freeze", known(figures.freeze_us, micros)),
-        ("took", known(figures.took_us, micros)),
+        ("duration", known(figures.took_us, micros)),
         ("memory", known(figures.memory_bytes, bytes)),
         ("content", known(figures.content_bytes, bytes)),
         ("file", known(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes), bytes)),
@@ -170,7 +170,7 @@ pub(crate) fn figures(checkpoint: &wire::Checkpoint) -> String {
     known.map(|(name, text)| format!("{name} {text}")).collect::<Vec<_>>().join(", ")
 }
 
-/// What `-o json` and `-o yaml` show of a checkpoint.
+/// The `-o json` and `-o yaml` representation of a checkpoint.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct CheckpointView<'a> {
@@ -234,7 +234,7 @@ impl<'a> From<&'a wire::CheckpointSubject> for SubjectView<'a> {
             ip: &subject.ip,
             image_digest: &subject.image_digest,
             base: &subject.base,
-            // A spec that this build doesn't understand comes from a newer scheduler.
+            // A spec that fails to convert comes from a newer scheduler, so omit it.
             spec: subject.spec.clone().and_then(|spec| spec.try_into().ok()),
         }
     }

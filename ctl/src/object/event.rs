@@ -1,4 +1,4 @@
-//! Events: what happened to other objects.
+//! Display of events: records of what happened to other objects.
 
 use super::{Answer, ApiObject, Cells, Facts, Kind, Watch};
 use crate::client::ANSWER_BYTES;
@@ -15,8 +15,8 @@ impl ApiObject for wire::Event {
     fn facts() -> Facts {
         Facts {
             names: ["event", "events", "ev"],
-            columns: &["AGE", "LEVEL", "REASON", "OBJECT", "BY", "MESSAGE"],
-            wide_columns: &["TIME", "FIRST", "INDEX"],
+            columns: &["AGE", "LEVEL", "REASON", "OBJECT", "USER", "MESSAGE"],
+            wide_columns: &["TIME", "FIRST SEEN", "INDEX"],
             parts: &[],
             latest: 20,
             delete: None,
@@ -60,7 +60,7 @@ impl ApiObject for wire::Event {
     fn cells(&self, now_ms: u64) -> Cells {
         let repeated = match self.repeats {
             0 => String::new(),
-            repeats => format!(" (x{} in {})", repeats + 1, age(self.first_ms, now_ms)),
+            repeats => format!(" (x{} over {})", repeats + 1, age(self.first_ms, now_ms)),
         };
         let narrow = vec![
             age(self.at_ms, now_ms) + &repeated,
@@ -76,7 +76,7 @@ impl ApiObject for wire::Event {
     fn describe(&self, _: u64) -> anyhow::Result<String> {
         Ok(fields(&[
             ("Object", self.object.clone()),
-            ("By", self.by.clone()),
+            ("User", self.by.clone()),
             ("Message", self.message.clone()),
         ]))
     }
@@ -90,7 +90,7 @@ impl ApiObject for wire::Event {
     }
 }
 
-/// What `-o json` and `-o yaml` show of an event.
+/// The `-o json` and `-o yaml` representation of an event.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct EventView<'a> {

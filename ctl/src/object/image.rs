@@ -1,4 +1,4 @@
-//! Images: the files of containers.
+//! Display of container images.
 
 use super::{Answer, ApiObject, Cells, Facts};
 use crate::client::ANSWER_BYTES;
@@ -15,7 +15,7 @@ impl ApiObject for wire::Image {
         Facts {
             names: ["image", "images", "img"],
             columns: &["REFERENCE", "DIGEST", "SIZE", "NODES", "AGE"],
-            wide_columns: &["ON"],
+            wide_columns: &["STORED ON"],
             parts: &[],
             latest: usize::MAX,
             delete: Some(|channel, deletion| {
@@ -76,7 +76,7 @@ impl ApiObject for wire::Image {
     }
 }
 
-/// What `-o json` and `-o yaml` show of an image.
+/// The `-o json` and `-o yaml` representation of an image.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ImageView<'a> {

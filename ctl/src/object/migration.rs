@@ -1,4 +1,4 @@
-//! Migrations: moves of tasks from one node to another.
+//! Display of live migrations of tasks between nodes.
 
 use super::{ApiObject, Cells, Facts, Interest, Kind};
 use crate::output::describe::{fields, section, when};
@@ -18,8 +18,8 @@ impl ApiObject for wire::Migration {
         Facts {
             names: ["migration", "migrations", "mig"],
             columns: &[
-                "NAME", "TASK", "SOURCE", "TARGET", "PHASE", "ROUND", "LEFT", "RATE", "FREEZE", "SENT",
-                "TOOK", "AGE",
+                "NAME", "TASK", "SOURCE", "TARGET", "PHASE", "ROUND", "REMAINING", "RATE", "FREEZE", "SENT",
+                "DURATION", "AGE",
             ],
             wide_columns: &["ENGINE", "DIRTY", "THROTTLE", "MEMORY", "GROUP", "EPOCH", "REASON", "FAILURE"],
             parts: &[Kind::Event],
@@ -73,17 +73,17 @@ impl ApiObject for wire::Migration {
             ("Name", self.name.clone()),
             ("Group", self.group.clone()),
             ("Task", self.task.clone()),
-            ("From", self.source.clone()),
-            ("To", self.target.clone()),
+            ("Source", self.source.clone()),
+            ("Target", self.target.clone()),
             ("Epoch", format!("{} to {}", self.epoch, self.epoch.saturating_add(1))),
             ("Phase", title(word::migration_phase(self.phase()))),
             ("Reason", self.reason.clone()),
             ("Failure", reason(&self.failure).to_owned()),
-            ("Began", when(self.history.first().map_or(0, |time| time.at_ms), now_ms)),
-            ("Forced", if self.forced { "yes: it did not converge in time".into() } else { String::new() }),
-            ("Terms", self.terms.as_ref().map(terms).unwrap_or_default()),
-            ("Now", now(self)),
-            ("Figures", figures(self)),
+            ("Started", when(self.history.first().map_or(0, |time| time.at_ms), now_ms)),
+            ("Forced", if self.forced { "yes: pre-copy did not converge in time".into() } else { String::new() }),
+            ("Parameters", self.terms.as_ref().map(terms).unwrap_or_default()),
+            ("Progress", now(self)),
+            ("Statistics", figures(self)),
         ]);
         text.push_str(&section("Phases", &phases(self)));
         for (heading, rows) in [("Rounds", rounds(self)), ("Sent", totals(self)), ("Steps", steps(self))] {
@@ -115,7 +115,7 @@ impl ApiObject for wire::Migration {
     }
 }
 
-/// How long the task was frozen. While it is copied: how long it would be frozen now, with a tilde.
+/// Formats a migration's freeze time. During pre-copy, shows the current estimate with a `~` prefix.
 fn freeze(migration: &wire::Migration) -> String {
     let estimated = migration.progress.unwrap_or_default().estimated_freeze_us;
     match (migration.freeze_us, estimated) {
@@ -125,31 +125,31 @@ fn freeze(migration: &wire::Migration) -> String {
     }
 }
 
-/// How many bytes were sent so far.
+/// Returns the number of bytes that a migration has sent so far.
 fn sent(migration: &wire::Migration) -> u64 {
     let sent = migration.progress.and_then(|progress| progress.sent).unwrap_or_default();
     migration.bytes.max(sent.memory.saturating_add(sent.files).saturating_add(sent.checkpoint))
 }
 
-/// The present progress, if it is known.
+/// Formats a migration's current progress, or returns an empty string if it is unknown.
 fn now(migration: &wire::Migration) -> String {
     match &migration.progress {
         Some(progress) if is_lent(migration) => {
-            format!("{} still at {}", bytes(progress.remaining_bytes), migration.source)
+            format!("{} remaining on {}", bytes(progress.remaining_bytes), migration.source)
         }
         Some(progress) => going(progress),
         None => String::new(),
     }
 }
 
-/// Makes a table of what was sent, by kind; an empty text if nothing was sent.
+/// Renders a table of the bytes sent by kind, or an empty string if nothing was sent.
 fn totals(migration: &wire::Migration) -> String {
     let sent = migration.sent.unwrap_or_default();
     let kinds = [
         ("memory", sent.memory),
         ("files", sent.files),
         ("checkpoint", sent.checkpoint),
-        ("all", migration.bytes),
+        ("total", migration.bytes),
     ];
     if migration.bytes == 0 {
         return String::new();
@@ -157,7 +157,8 @@ fn totals(migration: &wire::Migration) -> String {
     plain(&["KIND", "BYTES"], kinds.map(|(kind, amount)| vec![kind.to_owned(), bytes(amount)]).to_vec())
 }
 
-/// The time from the request until the task ran again, or until now.
+/// Formats the time from the migration request until the task resumed or the migration was aborted, or until
+/// now.
 fn took(migration: &wire::Migration, now_ms: u64) -> String {
     let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
     let end = |phase| migration.history.iter().find(|time| time.phase() == phase).map(|time| time.at_ms);
@@ -165,7 +166,7 @@ fn took(migration: &wire::Migration, now_ms: u64) -> String {
     span(ended_ms.unwrap_or(now_ms).saturating_sub(began_ms))
 }
 
-/// What `-o json` and `-o yaml` show of a migration.
+/// The `-o json` and `-o yaml` representation of a migration.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MigrationView<'a> {
@@ -197,7 +198,7 @@ pub(crate) struct MigrationView<'a> {
     deadline: String,
 }
 
-/// The terms of a migration.
+/// The JSON and YAML representation of migration parameters.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TermsView {
@@ -261,7 +262,7 @@ struct StepView<'a> {
     took_us: u64,
 }
 
-/// Returns `None` for zero, which means unknown.
+/// Maps zero, which means unknown, to `None`.
 pub(crate) fn positive(value: u64) -> Option<u64> {
     Some(value).filter(|value| *value > 0)
 }

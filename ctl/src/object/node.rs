@@ -1,4 +1,4 @@
-//! Nodes: the machines on which tasks run.
+//! Display of nodes: the machines that run tasks.
 
 use super::{ApiObject, Cells, Deletion, Facts, Kind};
 use crate::output::describe::{fields, section, when};
@@ -150,7 +150,7 @@ impl ApiObject for wire::Node {
     }
 }
 
-/// The state of a node, as kubectl writes it: `Ready,Cordoned`.
+/// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
     let mut status = if node.silent { "Silent".into() } else { title(word::liveness(node.liveness())) };
     if node.deleting {
@@ -169,12 +169,12 @@ fn status(node: &wire::Node) -> String {
     status
 }
 
-/// Writes an amount of processor time as manifests do: `250m`, `2`.
+/// Formats a CPU quantity in manifest syntax, such as `250m` or `2`.
 pub(crate) fn cpu(millis: u64) -> String {
     dray_model::CpuMillis(millis).to_string()
 }
 
-/// What `-o json` and `-o yaml` show of a node.
+/// The `-o json` and `-o yaml` representation of a node.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct NodeView<'a> {
@@ -210,11 +210,11 @@ struct AmountsView {
     cpu_millis: u64,
     memory_bytes: u64,
     pids: u64,
-    /// For volumes.
+    /// Disk space for volumes.
     disk_bytes: u64,
 }
 
-/// What was measured.
+/// A node's measured resource usage.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct UsedView {

@@ -1,4 +1,4 @@
-//! Secrets and configurations, without their values.
+//! Display of secrets and configs. Their values are never shown.
 
 use super::{Answer, ApiObject, Cells, Deletion, Facts, Kind, Object};
 use crate::client::ANSWER_BYTES;
@@ -15,19 +15,19 @@ const CONFIG: i32 = SecretKind::Config as i32;
 pub(crate) type Secret = OfKind<{ SecretKind::Secret as i32 }>;
 pub(crate) type Config = OfKind<CONFIG>;
 
-/// The API's message for the [`SecretKind`] with this number.
+/// The API's `Secret` message, tagged at the type level with its [`SecretKind`].
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct OfKind<const KIND: i32>(wire::Secret);
 
 impl Kind {
-    /// The kind of a secret or a configuration.
+    /// Returns the object kind of a secret or config.
     pub(crate) fn of_secret(kind: secret::Kind) -> Kind {
         if kind == secret::Kind::Config { Kind::Config } else { Kind::Secret }
     }
 }
 
 impl Object {
-    /// The API's message, if the object is a secret or a configuration.
+    /// Returns the API message if the object is a secret or config.
     pub(crate) fn as_secret(&self) -> Option<&wire::Secret> {
         if let Object::Secret(OfKind(secret)) | Object::Config(OfKind(secret)) = self {
             Some(secret)
@@ -99,7 +99,7 @@ impl<const KIND: i32> ApiObject for OfKind<KIND> {
     }
 }
 
-/// What `-o json` and `-o yaml` show of a secret.
+/// The `-o json` and `-o yaml` representation of a secret or config.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct SecretView<'a> {

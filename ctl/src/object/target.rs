@@ -1,4 +1,4 @@
-//! Reads from the command line which objects are meant.
+//! Parses the command-line arguments that select objects by kind and name.
 
 use super::Kind;
 use crate::error::Usage;
@@ -34,25 +34,24 @@ impl std::str::FromStr for Kind {
             alias.or(Kind::ALL.iter().copied().find(|kind| kind.facts().names.contains(&lower.as_str())));
         found.ok_or_else(|| {
             let known = known_kinds();
-            Usage(format!("{text:?} is no kind of object; these are: {known}"))
+            Usage(format!("unknown resource type {text:?}; valid types: {known}"))
         })
     }
 }
 
-/// The objects that a command line names: `tasks`, `task redis-0 redis-1` or `task/redis-0`.
+/// The objects selected on a command line: `tasks`, `task redis-0 redis-1` or `task/redis-0`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// The objects' kind.
     pub(crate) kind: Kind,
-    /// The objects' names. No names: all objects of the kind.
+    /// The selected names. Empty selects all objects of the kind.
     pub(crate) names: Vec<String>,
 }
 
 impl Target {
-    /// Reads the words of a command line. Names may be left out.
+    /// Parses `KIND [NAME...]` or `KIND/NAME...`.
     pub(crate) fn parse(words: &[String]) -> Result<Target, Usage> {
         let Some((first, rest)) = words.split_first() else {
-            return Err(Usage("name a kind of object, for instance `tasks` or `task redis-0`".into()));
+            return Err(Usage("a resource type is required, e.g. `tasks` or `task redis-0`".into()));
         };
         let Some((kind, _)) = first.split_once('/') else {
             return Ok(Target { kind: first.parse()?, names: rest.to_vec() });
@@ -65,8 +64,9 @@ impl Target {
         Ok(Target { kind, names: names.collect::<Result<_, _>>()? })
     }
 
-    /// Reads names of objects. Their kind may be left out if it is `kind`: `redis` means `workload redis`. One word alone is a
-    /// name, also if it is short for a kind: `t` means `workload t`. But `secret $UNSET` must not mean `workload secret`.
+    /// Parses object names whose kind defaults to `kind`: `redis` means `workload redis`. A single argument
+    /// is a name even if it is a kind's short name: `t` means `workload t`. A kind's full name alone is an
+    /// error, so that `secret $UNSET` doesn't mean `workload secret`.
     pub(crate) fn parse_of(kind: Kind, words: &[String]) -> Result<Target, Usage> {
         let is_kind = |word: &String| {
             word.parse::<Kind>()
@@ -76,17 +76,17 @@ impl Target {
         if says_kind { Target::parse_named(words) } else { Ok(Target { kind, names: words.to_vec() }) }
     }
 
-    /// Reads the words of a command line. Names are required.
+    /// Like [`Target::parse`], but requires at least one name.
     pub(crate) fn parse_named(words: &[String]) -> Result<Target, Usage> {
         let target = Target::parse(words)?;
         if target.names.is_empty() {
-            return Err(Usage(format!("add the name of a {0}: `{0} NAME`", target.kind.word())));
+            return Err(Usage(format!("{0} name is required: `{0} NAME`", target.kind.word())));
         }
         Ok(target)
     }
 }
 
-/// Reads the name of an object of this kind: `redis-0` or `task/redis-0`.
+/// Returns the bare name from `NAME` or `KIND/NAME`, checking that the prefix matches `kind`.
 pub(crate) fn bare(kind: Kind, text: &str) -> Result<String, Usage> {
     match text.split_once('/') {
         None => Ok(text.to_owned()),
@@ -95,7 +95,7 @@ pub(crate) fn bare(kind: Kind, text: &str) -> Result<String, Usage> {
     }
 }
 
-/// All kinds with their short names: `workloads (wl), tasks (t), ...`.
+/// Lists all kinds with their short names: `workloads (wl), tasks (t), ...`.
 pub(crate) fn known_kinds() -> String {
     let known = Kind::ALL.iter().map(|kind| {
         let [_, plural, short] = kind.facts().names;
@@ -128,9 +128,9 @@ mod tests {
             assert_eq!(words(line), Ok((kind, names.into())), "{line}");
         }
         for (line, problem) in [
-            ("", "name a kind of object"),
+            ("", "a resource type is required"),
             ("svc", "every workload has a service IP"),
-            ("pots", "\"pots\" is no kind of object; these are: workloads (wl), tasks (t)"),
+            ("pots", "unknown resource type \"pots\"; valid types: workloads (wl), tasks (t)"),
             ("task/redis-0 node/x", "expected task/NAME"),
             ("task/ x", "expected task/NAME"),
         ] {
@@ -153,7 +153,7 @@ mod tests {
             assert_eq!((target.kind, target.names.join(",").as_str()), (kind, names), "{line}");
         }
         for word in ["workload", "secret", "nodes"] {
-            assert!(Target::parse_of(Kind::Workload, &[word.to_owned()]).is_err(), "which one isn't said");
+            assert!(Target::parse_of(Kind::Workload, &[word.to_owned()]).is_err(), "a kind without a name must be rejected");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tasks: the placed instances of workloads.
+//! Display of tasks: the replicas of workloads.
 
 use super::{ApiObject, Cells, Facts, Interest, Kind, Object};
 use crate::client::Client;
@@ -84,9 +84,9 @@ impl ApiObject for wire::Task {
 
     fn remark(&self, now_ms: u64) -> String {
         match self.phase() {
-            TaskPhase::Running if self.silent => format!("{} is silent; the task may stand still", self.node),
+            TaskPhase::Running if self.silent => format!("{} is not responding; the task may be frozen", self.node),
             TaskPhase::Backoff | TaskPhase::Failed if self.retry_ms > now_ms => {
-                format!("{}; next try in {}s", self.message, (self.retry_ms - now_ms).div_ceil(1000))
+                format!("{}; retrying in {}s", self.message, (self.retry_ms - now_ms).div_ceil(1000))
             }
             _ => self.message.clone(),
         }
@@ -100,16 +100,16 @@ impl ApiObject for wire::Task {
             ("Labels", pairs(&self.labels)),
             ("Image", self.image.clone()),
             ("Status", status(self)),
-            ("Why", self.remark(now_ms)),
+            ("Message", self.remark(now_ms)),
             ("Since", when(self.since_ms, now_ms)),
-            ("Wanted", title(word::desired(self.desired()))),
-            ("Node", if self.node.is_empty() { "none yet".into() } else { self.node.clone() }),
+            ("Desired state", title(word::desired(self.desired()))),
+            ("Node", if self.node.is_empty() { "<none>".into() } else { self.node.clone() }),
             ("IP", self.ip.clone()),
             ("MAC", self.mac.clone()),
             ("Epoch", self.epoch.to_string()),
             ("Restarts", self.restarts.to_string()),
             ("Last exit", exit.unwrap_or_default()),
-            ("Restores", self.restore.clone()),
+            ("Restoring from", self.restore.clone()),
             ("Suspended by", self.suspended.clone()),
             ("Created", when(self.created_ms, now_ms)),
         ]);
@@ -145,7 +145,7 @@ impl ApiObject for wire::Task {
 
 fn exit_text(exit: &wire::Exit, now_ms: u64) -> String {
     let cause = match (exit.oom_killed, exit.signal) {
-        (true, _) if exit.node_oom => " (its node ran out of memory)".to_owned(),
+        (true, _) if exit.node_oom => " (node out of memory)".to_owned(),
         (true, _) => " (out of memory)".to_owned(),
         (false, 0) => String::new(),
         (false, signal) => format!(" (signal {signal})"),
@@ -153,7 +153,7 @@ fn exit_text(exit: &wire::Exit, now_ms: u64) -> String {
     format!("code {}{cause}, {}", exit.code, when(exit.at_ms, now_ms))
 }
 
-/// A section with a row for each container. Empty for a task with one container.
+/// Renders the `Containers` section of `describe`. Empty for a single-container task.
 fn containers(task: &wire::Task, now_ms: u64) -> String {
     if task.containers.is_empty() {
         return String::new();
@@ -183,7 +183,7 @@ fn container_state(container: &wire::ContainerStatus) -> &'static str {
     }
 }
 
-/// The state of a task, for people: its phase, whether it can serve, its migration, and its exit code.
+/// Formats a task's STATUS column: phase, readiness, migration in progress and exit code.
 pub(crate) fn status(task: &wire::Task) -> String {
     let mut status = title(word::task_phase(task.phase()));
     if task.phase() == TaskPhase::Running {
@@ -207,7 +207,7 @@ pub(crate) fn status(task: &wire::Task) -> String {
         }
     }
     if !task.migration.is_empty() {
-        status.push_str(&format!(",moving({})", task.migration));
+        status.push_str(&format!(",migrating({})", task.migration));
     }
     if !task.suspended.is_empty() {
         status.push_str(&format!(",suspended({})", task.suspended));
@@ -220,7 +220,7 @@ pub(crate) fn status(task: &wire::Task) -> String {
     );
     match &task.last_exit {
         Some(exit) if ended && exit.oom_killed => status.push_str("(out of memory)"),
-        // A bare number would be taken for a count of tries.
+        // A bare number could be mistaken for a retry count.
         Some(exit) if task.phase() == TaskPhase::Backoff => status.push_str(&format!("(exit={})", exit.code)),
         Some(exit) if ended => status.push_str(&format!("({})", exit.code)),
         Some(_) | None => {}
@@ -228,24 +228,25 @@ pub(crate) fn status(task: &wire::Task) -> String {
     status
 }
 
-/// The tasks of a workload.
+/// Lists the tasks of a workload.
 pub(crate) async fn tasks_of(client: &Client, workload: &str) -> Result<Vec<wire::Task>, CallError> {
     let all = super::list(client, Kind::Task, "").await?.into_iter();
     let theirs = all.filter(|task| task.is_part_of(Kind::Workload, workload));
     Ok(theirs.filter_map(|task| if let Object::Task(task) = task { Some(task) } else { None }).collect())
 }
 
-/// Whether a task's processes run at this moment, as far as the cluster knows.
+/// Whether a task's processes are currently executing as far as the cluster knows: not paused, frozen or on a
+/// silent node.
 pub(crate) fn is_running(task: &wire::Task) -> bool {
     task.phase() == TaskPhase::Running && !task.paused && !task.silent && task.motion() != Motion::Frozen
 }
 
-/// Whether a task runs and can serve.
+/// Whether a task is running and ready to serve.
 pub(crate) fn is_ready(task: &wire::Task) -> bool {
     task.phase() == TaskPhase::Running && !task.unready
 }
 
-/// How much has arrived of the image that a task waits for.
+/// Progress of the image pull that a task is waiting for.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct PullingView {
@@ -253,7 +254,7 @@ struct PullingView {
     total_bytes: u64,
 }
 
-/// What `-o json` and `-o yaml` show of a task.
+/// The `-o json` and `-o yaml` representation of a task.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct TaskView<'a> {

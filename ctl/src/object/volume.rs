@@ -1,4 +1,4 @@
-//! Volumes: what tasks must not lose.
+//! Display of volumes: the persistent storage of tasks.
 
 use super::{Answer, ApiObject, Cells, Facts, Kind};
 use crate::client::ANSWER_BYTES;
@@ -14,7 +14,7 @@ impl ApiObject for wire::Volume {
     fn facts() -> Facts {
         Facts {
             names: ["volume", "volumes", "vol"],
-            columns: &["NAME", "SIZE", "USED", "INODES", "NODE", "USED BY", "COPY", "AGE"],
+            columns: &["NAME", "SIZE", "USED", "INODES", "NODE", "USED BY", "REPLICA", "AGE"],
             wide_columns: &["DIRECTORY"],
             parts: &[],
             latest: usize::MAX,
@@ -88,7 +88,7 @@ impl ApiObject for wire::Volume {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let used_by = match self.task.as_str() {
-            "" => "no task; it is kept until somebody deletes it".to_owned(),
+            "" => "<none> (retained until deleted)".to_owned(),
             task => task.to_owned(),
         };
         Ok(fields(&[
@@ -106,12 +106,12 @@ impl ApiObject for wire::Volume {
                     .unwrap_or_default(),
             ),
             ("Node", self.node.clone()),
-            ("Moving to", self.destination.clone()),
+            ("Migrating to", self.destination.clone()),
             ("Project", self.project.clone()),
             ("Directory", format!("volumes/{} in the node's data directory", self.dir)),
             ("Used by", used_by),
-            ("Second copy", self.copy(now_ms)),
-            ("Behind because", self.replication_error.clone()),
+            ("Replica", self.copy(now_ms)),
+            ("Replication error", self.replication_error.clone()),
             ("Created", when(self.created_ms, now_ms)),
         ]))
     }
@@ -133,7 +133,7 @@ impl ApiObject for wire::Volume {
     }
 }
 
-/// What `-o json` and `-o yaml` show of a volume.
+/// The `-o json` and `-o yaml` representation of a volume.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeView<'a> {
@@ -159,7 +159,7 @@ struct VolumeView<'a> {
     project: &'a str,
 }
 
-/// How full a volume is.
+/// A volume's space and inode usage.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct UsageView {
@@ -170,7 +170,7 @@ struct UsageView {
     free_inodes: u64,
 }
 
-/// The size that a volume has, and the one that it should have if it couldn't be enlarged yet.
+/// Formats a volume's size, followed by the requested size if an expansion is pending.
 fn size(volume: &wire::Volume) -> String {
     let wanted = MemoryBytes(volume.size_bytes);
     match volume.usage.filter(|usage| usage.size_bytes < wanted.0) {
@@ -183,17 +183,17 @@ fn used(used: u64, free: u64, text: fn(u64) -> String) -> String {
     format!("{} ({})", text(used), percent(used, free))
 }
 
-/// Rounded up, as by `df`.
+/// Formats usage as a percentage, rounded up like `df`.
 fn percent(used: u64, free: u64) -> String {
     format!("{}%", used.saturating_mul(100).div_ceil(used.saturating_add(free).max(1)))
 }
 
-/// The second copy of a volume.
+/// The JSON and YAML representation of a volume replica.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct CopyView<'a> {
     node: &'a str,
-    /// Not set as long as there is nothing yet.
+    /// Time of the replica's snapshot. Unset until the first replication completes.
     #[serde(skip_serializing_if = "Option::is_none")]
     at: Option<String>,
     directory: &'a str,
@@ -201,7 +201,7 @@ struct CopyView<'a> {
     in_sync: bool,
 }
 
-/// Says where the second copy of a volume is, and how old.
+/// Formats the location and age of a volume's replicas.
 trait Copied {
     fn copy(&self, now_ms: u64) -> String;
 }
@@ -210,7 +210,7 @@ impl Copied for wire::Volume {
     fn copy(&self, now_ms: u64) -> String {
         let current = match (self.copy_node.as_str(), self.copy_ms) {
             ("", _) => None,
-            (node, 0) => Some(format!("{node}, is being made")),
+            (node, 0) => Some(format!("{node}, initializing")),
             (node, _) if self.replica_in_sync => Some(format!("{node}, in sync")),
             (node, ms) => Some(format!("{node}, {} old", age(ms, now_ms))),
         };

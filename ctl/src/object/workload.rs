@@ -1,4 +1,4 @@
-//! Workloads: what a user asks for.
+//! Display of workloads: container templates with a replica count and policies.
 
 use super::{ApiObject, Cells, Deletion, Facts, Kind, cpu};
 use crate::manifest::Spec;
@@ -16,8 +16,8 @@ impl ApiObject for wire::Workload {
     fn facts() -> Facts {
         Facts {
             names: ["workload", "workloads", "wl"],
-            columns: &["NAME", "KIND", "READY", "UPDATED", "REVISION", "AGE"],
-            wide_columns: &["ADDRESS", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
+            columns: &["NAME", "TYPE", "READY", "UPDATED", "REVISION", "AGE"],
+            wide_columns: &["SERVICE IP", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
             parts: &[Kind::Task, Kind::Volume, Kind::Event],
             latest: usize::MAX,
             delete: Some(|channel, deletion| {
@@ -36,7 +36,7 @@ impl ApiObject for wire::Workload {
     fn view(&self) -> impl Serialize {
         WorkloadView {
             metadata: MetadataView { name: &self.name, labels: &self.labels },
-            // A spec that this build doesn't understand comes from a newer scheduler.
+            // A spec that fails to convert comes from a newer scheduler, so omit it.
             spec: self.spec.clone().and_then(|spec| spec.try_into().ok()),
             status: WorkloadStatusView {
                 running: self.running,
@@ -97,10 +97,10 @@ impl ApiObject for wire::Workload {
         let mut text = fields(&[
             ("Name", self.name.clone()),
             ("Labels", pairs(&self.labels)),
-            ("Kind", word::workload_kind(spec.kind()).into()),
+            ("Type", word::workload_kind(spec.kind()).into()),
             ("Revision", self.revision.to_string()),
             ("Tasks", tasks(self)),
-            ("Address", self.service_ip.clone()),
+            ("Service IP", self.service_ip.clone()),
             ("Ports", ports(&spec)),
             ("Next run", known_time(self.next_run_ms)),
             ("Update", update(self)),
@@ -125,7 +125,7 @@ impl ApiObject for wire::Workload {
     }
 }
 
-/// The ports that a manifest names, as docker writes them: `8080->80/tcp` is port 80, published as 8080.
+/// Formats a workload's ports in Docker's style: `8080->80/tcp` is port 80 published as 8080.
 fn ports(spec: &wire::WorkloadSpec) -> String {
     let port = |port: &wire::Port| {
         let published = if port.publish == 0 { String::new() } else { format!("{}->", port.publish) };
@@ -136,18 +136,18 @@ fn ports(spec: &wire::WorkloadSpec) -> String {
     containers.flat_map(|container| &container.ports).map(port).collect::<Vec<_>>().join(",")
 }
 
-/// Whether its tasks have an end.
+/// Whether the workload's tasks run to completion, i.e. it is a job or cron job.
 pub(crate) fn is_job(workload: &wire::Workload) -> bool {
     let kind = workload.spec.as_ref().map(wire::WorkloadSpec::kind);
     matches!(kind, Some(wire::WorkloadKind::Job | wire::WorkloadKind::Cron))
 }
 
-/// The last run of a job. A schedule may have had none.
+/// Returns a job's most recent run. A cron job may not have run yet.
 pub(crate) fn last_run(workload: &wire::Workload) -> Option<&wire::Run> {
     workload.runs.last()
 }
 
-/// How a run went, in one word.
+/// Returns a job run's state: `running`, `succeeded` or `failed`.
 fn run_state(run: &wire::Run) -> &'static str {
     match (run.ended_ms, run.failure.is_empty()) {
         (0, _) => "running",
@@ -156,7 +156,7 @@ fn run_state(run: &wire::Run) -> &'static str {
     }
 }
 
-/// A table of a job's runs, and what those have printed last that have failed.
+/// Renders a table of a job's runs, followed by the last log lines of the failed ones.
 pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
     let row = |run: &wire::Run| {
         let took = if run.ended_ms == 0 { now_ms } else { run.ended_ms }.saturating_sub(run.began_ms);
@@ -168,9 +168,9 @@ pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
             run.failure.clone(),
         ]
     };
-    let mut text = plain(&["RUN", "AGE", "TOOK", "RESULT", "WHY"], workload.runs.iter().map(row).collect());
+    let mut text = plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], workload.runs.iter().map(row).collect());
     for run in workload.runs.iter().filter(|run| !run.last_words.is_empty()) {
-        text.push_str(&format!("\nrun {}: task/{} has printed last:\n", run.number, run.failed_task));
+        text.push_str(&format!("\nrun {}: last log lines of task/{}:\n", run.number, run.failed_task));
         run.last_words.lines().for_each(|line| text.push_str(&format!("  | {line}\n")));
     }
     text
@@ -180,7 +180,7 @@ fn known_time(ms: u64) -> String {
     if ms == 0 { String::new() } else { rfc3339(ms) }
 }
 
-/// How many tasks it wants.
+/// Returns a workload's desired number of tasks.
 fn wanted(workload: &wire::Workload) -> u32 {
     let replicas = workload.spec.as_ref().map_or(0, |spec| spec.replicas);
     let is_service = workload.spec.as_ref().is_none_or(|spec| spec.kind() == wire::WorkloadKind::Service);
@@ -191,13 +191,13 @@ fn tasks(workload: &wire::Workload) -> String {
     let running = workload.running;
     if is_job(workload) {
         let wanted = workload.spec.as_ref().map_or(0, |spec| spec.replicas);
-        return format!("{wanted} wanted, {running} running, {} succeeded", workload.succeeded);
+        return format!("{wanted} desired, {running} running, {} succeeded", workload.succeeded);
     }
     let (wanted, ready) = (wanted(workload), ready(workload));
-    format!("{wanted} wanted, {running} running, {ready} ready, {} updated", workload.updated)
+    format!("{wanted} desired, {running} running, {ready} ready, {} updated", workload.updated)
 }
 
-/// The update that is under way, in words; empty if there is none.
+/// Describes the rolling update in progress, or returns an empty string if there is none.
 fn update(workload: &wire::Workload) -> String {
     match workload.rollout {
         Some(wire::Rollout { from, paused }) => {
@@ -208,12 +208,12 @@ fn update(workload: &wire::Workload) -> String {
     }
 }
 
-/// How many tasks can serve.
+/// Returns a workload's number of ready tasks.
 fn ready(workload: &wire::Workload) -> u32 {
     workload.running.saturating_sub(workload.unready)
 }
 
-/// What is reserved for a container: its requests, or else its limits.
+/// Returns a container's resource requests, which default to its limits.
 fn requested(container: &wire::Container) -> wire::Quantities {
     let resources = container.resources.unwrap_or_default();
     let (requests, limits) = (resources.requests.unwrap_or_default(), resources.limits.unwrap_or_default());
@@ -225,7 +225,7 @@ fn requested(container: &wire::Container) -> wire::Quantities {
     }
 }
 
-/// A workload: its manifest and its status. Users can edit it and apply it again.
+/// The JSON and YAML representation of a workload: its manifest and status. Can be edited and applied again.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct WorkloadView<'a> {

@@ -1,21 +1,21 @@
-//! Everything about one object, for people.
+//! Renders the output of `clusterctl describe`.
 
 use super::table::plain;
 use super::text::{age, rfc3339};
 
-/// Makes aligned lines `Name:  value`. Lines without a value are left out.
+/// Renders aligned `Name:  value` lines, omitting empty values.
 pub(crate) fn fields(fields: &[(&str, String)]) -> String {
     let rows = fields.iter().filter(|(_, value)| !value.is_empty());
     plain(&[], rows.map(|(name, value)| vec![format!("{name}:"), value.clone()]).collect())
 }
 
-/// Makes a section: a heading, and an indented text below it.
+/// Renders a heading with indented text below it.
 pub(crate) fn section(heading: &str, text: &str) -> String {
     let lines: String = text.lines().map(|line| format!("  {line}\n")).collect();
     format!("{heading}:\n{lines}")
 }
 
-/// Writes a time and how long ago it was. Returns an empty text for 0, which means unknown.
+/// Formats a timestamp and its age. Returns an empty string for 0, which means unknown.
 pub(crate) fn when(ms: u64, now_ms: u64) -> String {
     if ms == 0 { String::new() } else { format!("{} ({} ago)", rfc3339(ms), age(ms, now_ms)) }
 }

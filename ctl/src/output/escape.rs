@@ -1,6 +1,7 @@
-//! Keeps texts of containers, images and other programs from controlling the user's terminal.
+//! Escapes control characters in untrusted text, such as container logs and image metadata, so that it can't
+//! manipulate the user's terminal.
 
-/// Writes control characters as `\x1b`, except those in `kept`.
+/// Escapes control characters as `\xNN`, except those in `kept`.
 pub(crate) fn printable(text: &str, kept: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -13,10 +14,11 @@ pub(crate) fn printable(text: &str, kept: &str) -> String {
     shown
 }
 
-/// A line of a log, or a part of one, for a terminal. Colours stay, but end with the text. All other sequences are shown.
+/// Sanitizes a full or partial log line for a terminal. Color sequences are kept and reset at the end; all
+/// other control sequences are escaped.
 pub(super) fn log_text(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
-    // A container with a terminal ends its lines with a carriage return, too.
+    // A container with a TTY ends its lines with CRLF.
     let (text, end) =
         text.strip_suffix('\n').map_or((&*text, ""), |line| (line.trim_end_matches('\r'), "\n"));
     let mut parts = text.split('\x1b');
@@ -33,7 +35,7 @@ pub(super) fn log_text(bytes: &[u8]) -> String {
     shown + reset + end
 }
 
-/// Whether the text after an escape character chooses a colour or a weight (ECMA-48, "Select Graphic Rendition").
+/// Whether the text after an ESC character sets a color or weight (ECMA-48, "Select Graphic Rendition").
 fn is_colour(text: &str) -> bool {
     let is_parameter = |c: char| c.is_ascii_digit() || c == ';' || c == ':';
     text.strip_prefix('[').is_some_and(|rest| rest.trim_start_matches(is_parameter).starts_with('m'))

@@ -33,7 +33,7 @@ const FORMATS: [(&str, Format); 5] = [
 ];
 
 impl Format {
-    /// Whether the format is for people, and not for programs.
+    /// Whether the format is human-readable rather than machine-readable.
     pub(crate) fn is_for_people(self) -> bool {
         matches!(self, Format::Table | Format::Wide)
     }

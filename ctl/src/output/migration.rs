@@ -1,4 +1,4 @@
-//! Texts and tables about migrations, for people.
+//! Human-readable summaries and tables of migrations.
 
 use super::table::plain;
 use super::text::{bytes, count, known, micros, setting, span};
@@ -6,22 +6,22 @@ use super::word;
 use dray_proto::v1 as wire;
 use dray_proto::v1::MigrationPhase;
 
-/// Writes a rate in bytes per second; an empty text for zero.
+/// Formats a rate in bytes per second, or an empty string for zero.
 pub(crate) fn per_second(value: u64) -> String {
     known(value, |value| format!("{}/s", bytes(value)))
 }
 
-/// Writes a percentage; an empty text for zero.
+/// Formats a percentage, or an empty string for zero.
 pub(crate) fn percent(value: u32) -> String {
     if value == 0 { String::new() } else { format!("{value}%") }
 }
 
-/// The first line of a failure. The other lines are the end of a log.
+/// Returns the first line of a failure message. The remaining lines are a log excerpt.
 pub(crate) fn reason(failure: &str) -> &str {
     failure.lines().next().unwrap_or_default()
 }
 
-/// Whether a migration is over, except that its source may still have to clean up.
+/// Whether a migration has finished, apart from any cleanup on the source node.
 pub(crate) fn is_over(migration: &wire::Migration) -> bool {
     match migration.phase() {
         MigrationPhase::Resumed => !is_lent(migration),
@@ -31,8 +31,8 @@ pub(crate) fn is_over(migration: &wire::Migration) -> bool {
     }
 }
 
-/// Whether the task runs on the target while some of its memory may still be only on
-/// the source. This happens after a post-copy.
+/// Whether a migration is in post-copy: the task runs on the target, but some of its memory may still be only
+/// on the source.
 pub(crate) fn is_lent(migration: &wire::Migration) -> bool {
     let terms = migration.terms.unwrap_or_default();
     let asked =
@@ -41,7 +41,7 @@ pub(crate) fn is_lent(migration: &wire::Migration) -> bool {
     migration.phase() == MigrationPhase::Resumed && asked && carried
 }
 
-/// The terms of a migration, on one line.
+/// Formats migration parameters on one line.
 pub(crate) fn terms(terms: &wire::MigrationTerms) -> String {
     let mut parts = vec![
         format!("mode {}", word::migration_mode(terms.mode())),
@@ -50,7 +50,7 @@ pub(crate) fn terms(terms: &wire::MigrationTerms) -> String {
         format!("timeout {}, then {}", setting(terms.timeout_ms), word::on_timeout(terms.on_timeout())),
     ];
     if terms.bandwidth_bytes_per_s > 0 {
-        parts.push(format!("at most {}", per_second(terms.bandwidth_bytes_per_s)));
+        parts.push(format!("bandwidth limit {}", per_second(terms.bandwidth_bytes_per_s)));
     }
     if terms.verify() == wire::Verification::Contents {
         parts.push("contents verified".to_owned());
@@ -58,25 +58,25 @@ pub(crate) fn terms(terms: &wire::MigrationTerms) -> String {
     parts.join(", ")
 }
 
-/// The progress of a transfer, on one line.
+/// Formats the progress of a migration's transfer on one line.
 pub(crate) fn going(progress: &wire::Progress) -> String {
     let sent = progress.sent.unwrap_or_default();
     let mut parts = vec![format!("round {}", progress.round)];
     for (value, word) in
-        [(sent.memory, "of memory sent"), (sent.files, "of files sent"), (progress.remaining_bytes, "left")]
+        [(sent.memory, "of memory sent"), (sent.files, "of files sent"), (progress.remaining_bytes, "remaining")]
     {
         if value > 0 {
             parts.push(format!("{} {word}", bytes(value)));
         }
     }
-    for (rate, word) in [(progress.bandwidth_bytes_per_s, "sent"), (progress.dirty_bytes_per_s, "changed")] {
+    for (rate, word) in [(progress.bandwidth_bytes_per_s, "sent"), (progress.dirty_bytes_per_s, "dirtied")] {
         if rate > 0 {
             parts.push(format!("{} {word}", per_second(rate)));
         }
     }
     if progress.estimated_freeze_us > 0 {
         parts.push(format!(
-            "a freeze would take {}{}",
+            "estimated freeze {}{}",
             micros(progress.estimated_freeze_us),
             shares(progress)
         ));
@@ -87,7 +87,7 @@ pub(crate) fn going(progress: &wire::Progress) -> String {
     parts.join(", ")
 }
 
-/// How much of a freeze would be for memory and for files; the larger part comes first.
+/// Formats the estimated freeze time's split between memory and files, larger part first.
 fn shares(progress: &wire::Progress) -> String {
     let mut shares =
         [(progress.estimated_memory_us, "for memory"), (progress.estimated_files_us, "for files")];
@@ -97,7 +97,7 @@ fn shares(progress: &wire::Progress) -> String {
     if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
 }
 
-/// What was measured of a migration, on one line.
+/// Formats a migration's statistics on one line.
 pub(crate) fn figures(migration: &wire::Migration) -> String {
     let mut parts = Vec::new();
     if migration.freeze_us > 0 {
@@ -107,7 +107,7 @@ pub(crate) fn figures(migration: &wire::Migration) -> String {
         parts.push(format!("sent {}", bytes(migration.bytes)));
     }
     if migration.frozen_bytes > 0 {
-        parts.push(format!("{} of it frozen", bytes(migration.frozen_bytes)));
+        parts.push(format!("{} of it while frozen", bytes(migration.frozen_bytes)));
     }
     if !migration.rounds.is_empty() {
         parts.push(count(migration.rounds.len(), "round"));
@@ -121,8 +121,8 @@ pub(crate) fn figures(migration: &wire::Migration) -> String {
     parts.join(", ")
 }
 
-/// Makes a table of a migration's phases: when each began, and how long it lasted. The
-/// last phase hasn't ended.
+/// Renders a table of a migration's phases with the start offset and duration of each. The last phase has no
+/// duration.
 pub(crate) fn phases(migration: &wire::Migration) -> String {
     let history = &migration.history;
     let began = history.first().map_or(0, |time| time.at_ms);
@@ -132,10 +132,10 @@ pub(crate) fn phases(migration: &wire::Migration) -> String {
         let took = end.map(|end| span(end.saturating_sub(time.at_ms))).unwrap_or_default();
         vec![word::migration_phase(time.phase()).to_owned(), at, took]
     });
-    plain(&["PHASE", "AT", "TOOK"], rows.collect())
+    plain(&["PHASE", "START", "DURATION"], rows.collect())
 }
 
-/// Makes a table of the rounds in which memory was copied while the task ran; an empty text without any.
+/// Renders a table of a migration's pre-copy rounds, or an empty string if there were none.
 pub(crate) fn rounds(migration: &wire::Migration) -> String {
     let row = |round: &wire::Round| {
         vec![
@@ -146,11 +146,11 @@ pub(crate) fn rounds(migration: &wire::Migration) -> String {
         ]
     };
     let rows: Vec<_> = migration.rounds.iter().map(row).collect();
-    if rows.is_empty() { String::new() } else { plain(&["ROUND", "SENT", "CHANGED MEANWHILE", "TOOK"], rows) }
+    if rows.is_empty() { String::new() } else { plain(&["ROUND", "SENT", "DIRTIED", "DURATION"], rows) }
 }
 
-/// Makes a table of what both sides of a migration did, and how long it took; an empty
-/// text if nothing is known.
+/// Renders a table of the timed steps on a migration's source and target, or an empty string if there are
+/// none.
 pub(crate) fn steps(migration: &wire::Migration) -> String {
     let row = |step: &wire::Step| {
         let node = match step.side() {
@@ -161,5 +161,5 @@ pub(crate) fn steps(migration: &wire::Migration) -> String {
         vec![word::side(step.side()).to_owned(), node, step.name.clone(), micros(step.took_us)]
     };
     let rows: Vec<_> = migration.steps.iter().map(row).collect();
-    if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "TOOK"], rows) }
+    if rows.is_empty() { String::new() } else { plain(&["SIDE", "NODE", "STEP", "DURATION"], rows) }
 }

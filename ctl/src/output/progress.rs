@@ -1,5 +1,5 @@
-//! Shows progress while a command waits, on standard error. On a terminal the line is
-//! drawn again and again; elsewhere each change is a line of its own.
+//! Progress indicators on stderr. On a terminal they are redrawn in place; otherwise each change is printed
+//! as a new line.
 
 use super::Out;
 use super::migration::{going, is_lent};
@@ -10,24 +10,24 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often a spinner turns.
+/// Interval between spinner frames.
 const TICK: Duration = Duration::from_millis(80);
 
 fn style(template: &str) -> ProgressStyle {
-    // A malformed template would be our mistake; the default still works.
+    // A malformed template is a bug, but the default style still works.
     ProgressStyle::with_template(template)
         .unwrap_or_else(|_| ProgressStyle::default_bar())
         .tick_strings(&["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏", "✓"])
 }
 
-/// A line that says what the command waits for.
+/// A spinner with a message that describes what the command is waiting for.
 pub(crate) struct Waiting {
     bar: Option<ProgressBar>,
     said: String,
 }
 
 impl Waiting {
-    /// Shows a new line.
+    /// Starts a spinner, which is drawn only if stderr is a terminal.
     pub(crate) fn new(out: &Out) -> Waiting {
         let bar = out.is_live().then(|| {
             let bar = ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}"));
@@ -37,14 +37,14 @@ impl Waiting {
         Waiting { bar, said: String::new() }
     }
 
-    /// Shows a new line below these lines.
+    /// Starts a spinner at the bottom of a multi-line progress display.
     pub(crate) fn within(lines: &MultiProgress) -> Waiting {
         let bar = lines.add(ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}")));
         bar.enable_steady_tick(TICK);
         Waiting { bar: Some(bar), said: String::new() }
     }
 
-    /// Changes the text of the line.
+    /// Sets the spinner's message. Without a terminal, prints the message if it changed.
     pub(crate) fn say(&mut self, out: &mut Out, text: String) {
         if text == self.said {
             return;
@@ -57,12 +57,12 @@ impl Waiting {
         self.said = text;
     }
 
-    /// Changes the text of the line. Without a terminal only the first text is printed.
+    /// Sets the spinner's message. Without a terminal, prints only the first message.
     pub(crate) fn say_quietly(&mut self, out: &mut Out, text: String) {
         if self.bar.is_some() || self.said.is_empty() { self.say(out, text) } else { out.awaited = text }
     }
 
-    /// Prints a text above the line. The text stays when the line changes.
+    /// Prints a permanent line above the spinner.
     pub(crate) fn keep(&mut self, out: &mut Out, text: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| out.note(text)),
@@ -79,13 +79,13 @@ impl Drop for Waiting {
     }
 }
 
-/// Shows how much of a file was sent.
+/// A progress bar for a file upload.
 pub(crate) struct Sending {
     bar: Option<ProgressBar>,
 }
 
 impl Sending {
-    /// Shows that 0 of `total` bytes were sent.
+    /// Starts a progress bar for an upload of `total` bytes.
     pub(crate) fn new(out: &Out, total: u64) -> Sending {
         let template = "{spinner} {bar:30} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {msg}";
         let bar = out.is_live().then(|| {
@@ -96,7 +96,7 @@ impl Sending {
         Sending { bar }
     }
 
-    /// A function to call with the number of bytes that were sent so far.
+    /// Returns a callback that takes the total number of bytes sent so far.
     pub(crate) fn counter(&self) -> impl Fn(u64) + Send + Sync + 'static {
         let bar = self.bar.clone();
         move |sent| {
@@ -118,13 +118,13 @@ impl Drop for Sending {
     }
 }
 
-/// Shows how much was received of a file whose size isn't known.
+/// A progress indicator for a download of unknown size.
 pub(crate) struct Receiving {
     bar: Option<ProgressBar>,
 }
 
 impl Receiving {
-    /// Shows that 0 bytes were received.
+    /// Starts the download indicator at zero bytes.
     pub(crate) fn new(out: &Out) -> Receiving {
         let bar = out.is_live().then(|| {
             let bar = ProgressBar::new_spinner();
@@ -135,7 +135,7 @@ impl Receiving {
         Receiving { bar }
     }
 
-    /// Shows how many bytes were received so far.
+    /// Sets the total number of bytes received so far.
     pub(crate) fn say(&self, received: u64) {
         if let Some(bar) = &self.bar {
             bar.set_position(received);
@@ -151,33 +151,33 @@ impl Drop for Receiving {
     }
 }
 
-/// Shows the phases of migrations.
+/// Displays the phases and progress of one or more migrations.
 pub(crate) struct Phases {
-    /// The lines on the terminal; `None` if standard error isn't one.
+    /// The multi-line progress display, or `None` if stderr isn't a terminal.
     lines: Option<MultiProgress>,
     followed: BTreeMap<String, Followed>,
-    /// Whether there are several migrations, so that each line must name its own.
+    /// Whether several migrations are shown, so that each line must name its migration.
     several: bool,
 }
 
-/// What was shown of a migration.
+/// The display state of one migration.
 #[derive(Default)]
 struct Followed {
     doing: Option<Waiting>,
-    /// How many phases were printed.
+    /// Number of phases already printed.
     said: usize,
     round: u32,
 }
 
 impl Phases {
-    /// Shows nothing yet. `several`: whether there will be more than one migration.
+    /// Creates an empty display. Set `several` if it will show more than one migration.
     pub(crate) fn new(out: &Out, several: bool) -> Phases {
         let lines = out.is_live().then(MultiProgress::new);
         Phases { lines, followed: BTreeMap::new(), several }
     }
 
-    /// Prints the phases that a migration has entered since the last call, and its progress. Without a terminal, several
-    /// migrations print nothing: each gets one line in the end.
+    /// Prints the phases that a migration has entered since the last call, and its progress. With several
+    /// migrations and no terminal, prints nothing; each migration gets one summary line at the end.
     pub(crate) fn update(&mut self, out: &mut Out, migration: &Migration) {
         let followed = self.followed.entry(migration.name.clone()).or_default();
         let about =
@@ -208,7 +208,7 @@ impl Phases {
 }
 
 impl Followed {
-    /// Shows what happens now. Without a terminal, prints it once for each round.
+    /// Shows the migration's current activity. Without a terminal, prints it once per pre-copy round.
     fn say(&mut self, out: &mut Out, migration: &Migration, about: &str) {
         let round = migration.progress.map_or(0, |progress| progress.round);
         let doing = doing(migration);
@@ -225,7 +225,7 @@ impl Followed {
     }
 }
 
-/// The name of a phase, and the time since the phase before it.
+/// Formats entry `i` of a migration's history: the phase name and the time since the previous phase.
 fn entered(migration: &Migration, i: usize) -> String {
     let time = &migration.history[i];
     let phase = word::migration_phase(time.phase());
@@ -235,29 +235,29 @@ fn entered(migration: &Migration, i: usize) -> String {
     }
 }
 
-/// What happens in a migration after it has entered its present phase; `None` if it is over.
+/// Describes what a migration is doing in its current phase, or returns `None` if it has finished.
 pub(crate) fn doing(migration: &Migration) -> Option<String> {
     let Migration { source, target, .. } = migration;
     Some(match migration.phase() {
         MigrationPhase::Unspecified => return None,
-        MigrationPhase::Requested => "waiting for its turn".to_owned(),
-        MigrationPhase::Reserved => format!("{target} prepares the container"),
-        MigrationPhase::Prepared => format!("{source} checks the task and connects to {target}"),
+        MigrationPhase::Requested => "waiting in the migration queue".to_owned(),
+        MigrationPhase::Reserved => format!("preparing the container on {target}"),
+        MigrationPhase::Prepared => format!("inspecting the task on {source} and connecting to {target}"),
         MigrationPhase::PreCopy => copying(migration),
-        MigrationPhase::Converged if migration.group.is_empty() => format!("{source} freezes the task"),
-        MigrationPhase::Converged => format!("waiting for the other tasks of {}", migration.group),
-        MigrationPhase::Restored => format!("{target} holds the restored task"),
+        MigrationPhase::Converged if migration.group.is_empty() => format!("freezing the task on {source}"),
+        MigrationPhase::Converged => format!("waiting for the other tasks in group {}", migration.group),
+        MigrationPhase::Restored => format!("task restored on {target}; waiting for the commit"),
         MigrationPhase::Frozen => {
-            format!("the task is frozen; the rest of it is copied from {source} to {target}")
+            format!("task frozen; copying the remaining state from {source} to {target}")
         }
-        MigrationPhase::Committed => format!("{target} lets the task run on"),
+        MigrationPhase::Committed => format!("resuming the task on {target}"),
         MigrationPhase::Resumed if is_lent(migration) => {
             let left = migration.progress.map_or(0, |progress| progress.remaining_bytes);
-            let how_much = if left > 0 { bytes(left) } else { "some of its memory".into() };
-            format!("the task runs on {target}; {how_much} still on {source}")
+            let how_much = if left > 0 { bytes(left) } else { "some memory".into() };
+            format!("task running on {target}; {how_much} still on {source}")
         }
         MigrationPhase::Resumed | MigrationPhase::Filled => {
-            format!("the task runs on {target}; {source} cleans up")
+            format!("task running on {target}; cleaning up on {source}")
         }
         MigrationPhase::Cleaned | MigrationPhase::Aborted => return None,
     })
@@ -266,7 +266,7 @@ pub(crate) fn doing(migration: &Migration) -> Option<String> {
 fn copying(migration: &Migration) -> String {
     let Migration { source, target, .. } = migration;
     match &migration.progress {
-        None => format!("copying memory from {source} to {target} while the task runs"),
+        None => format!("pre-copying memory from {source} to {target}"),
         Some(progress) => {
             let budget = migration.terms.unwrap_or_default().downtime_budget_ms;
             format!("{} (budget {})", going(progress), setting(budget))

@@ -1,15 +1,16 @@
-//! Tables as kubectl prints them: no borders, three spaces between columns.
+//! Renders tables in kubectl's style: no borders, three spaces between columns.
 
 use super::escape::printable;
 use comfy_table::{ContentArrangement, Table, presets};
 use dray_proto::v1 as wire;
 
-/// A line break in a cell would break the row, and other control characters would control the terminal.
+/// Sanitizes a cell: line breaks would break the row, and other control characters could manipulate the
+/// terminal.
 fn flat(cell: impl AsRef<str>) -> String {
     printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "), "")
 }
 
-/// Makes a table. Without titles it has no heading.
+/// Renders a table. If `heading` is empty, the header row is omitted.
 pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -29,15 +30,16 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     text
 }
 
-/// Makes a table of tasks that will move and tasks that can't. Returns `None` if there are no such tasks.
+/// Renders a table of the tasks that will be migrated and those that are blocked. Returns `None` if there are
+/// neither.
 pub(crate) fn plan(moving: impl Iterator<Item = [String; 3]>, blocked: &[wire::Blocked]) -> Option<String> {
     let moving = moving.map(Vec::from);
-    let blocked = blocked.iter().map(|b| vec![b.task.clone(), "can't move".into(), b.reason.clone()]);
+    let blocked = blocked.iter().map(|b| vec![b.task.clone(), "blocked".into(), b.reason.clone()]);
     let rows: Vec<_> = moving.chain(blocked).collect();
-    (!rows.is_empty()).then(|| plain(&["TASK", "PLAN", "WHY"], rows))
+    (!rows.is_empty()).then(|| plain(&["TASK", "PLAN", "REASON"], rows))
 }
 
-/// The widths that columns need for these rows. No column gets narrower than before.
+/// Returns the column widths needed for `rows`, never narrower than `before`.
 pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<String>>) -> Vec<usize> {
     let mut widths = before.to_vec();
     for row in rows {
@@ -49,7 +51,7 @@ pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<St
     widths
 }
 
-/// Makes one more row for a table with these widths.
+/// Renders one row padded to the given column widths.
 pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     let width = |i| widths.get(i).copied().unwrap_or_default();
     let cells =
@@ -57,7 +59,7 @@ pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     cells.collect::<String>().trim_end().to_owned()
 }
 
-/// Labels as `key=value` pairs.
+/// Formats labels as comma-separated `key=value` pairs.
 pub(crate) fn pairs(labels: &std::collections::BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }

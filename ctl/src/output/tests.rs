@@ -16,7 +16,7 @@ fn an_error_tells_its_causes_once_and_chooses_the_exit_code() {
     assert_eq!(format!("{:?}", out.failure(&pipe.into())), format!("{:?}", ExitCode::SUCCESS));
 }
 
-/// Keeps what is written.
+/// A shared buffer that captures output.
 #[derive(Clone, Default)]
 pub(crate) struct Written(std::sync::Arc<std::sync::Mutex<Vec<u8>>>);
 
@@ -38,7 +38,7 @@ impl Write for Written {
 }
 
 impl Out {
-    /// Writes both outputs into one text, as if there were no terminal.
+    /// Creates a non-terminal printer that writes both stdout and stderr to one buffer.
     pub(crate) fn to(written: Written) -> Out {
         let (out, err) = (Box::new(written.clone()), Box::new(written));
         Out { out, err, out_color: false, err_color: false, live: false, awaited: String::new() }

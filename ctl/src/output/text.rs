@@ -1,23 +1,23 @@
-//! Writes times, durations and sizes for people.
+//! Formats timestamps, durations and sizes for display.
 
 use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The last moment that RFC 3339 can name: the end of the year 9999.
+/// The latest timestamp that RFC 3339 can represent (the end of year 9999), in Unix microseconds.
 const LAST_US: u64 = 253_402_300_799_999_999;
 
-/// Unix milliseconds as RFC 3339 in UTC.
+/// Formats Unix milliseconds as RFC 3339 in UTC.
 pub(crate) fn rfc3339(ms: u64) -> String {
     let time = UNIX_EPOCH + Duration::from_millis(ms.min(LAST_US / 1000));
     humantime::format_rfc3339_millis(time).to_string()
 }
 
-/// Unix microseconds as RFC 3339 in UTC.
+/// Formats Unix microseconds as RFC 3339 in UTC.
 pub(crate) fn rfc3339_micros(us: u64) -> String {
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(us.min(LAST_US))).to_string()
 }
 
-/// How long ago something was, in the fewest units that tell people enough.
+/// Formats an age compactly, like kubectl's AGE column: `45s`, `3m5s`, `24h`.
 pub(crate) fn age(then_ms: u64, now_ms: u64) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 3_600;
@@ -25,7 +25,7 @@ pub(crate) fn age(then_ms: u64, now_ms: u64) -> String {
     if then_ms == 0 {
         return "-".into();
     }
-    // A clock that is a little behind makes no negative ages.
+    // Saturate, so that clock skew doesn't produce a negative age.
     let seconds = now_ms.saturating_sub(then_ms) / 1000;
     match seconds {
         0..120 => format!("{seconds}s"),
@@ -45,7 +45,7 @@ fn pair(seconds: u64, big: u64, big_name: &str, small: u64, small_name: &str) ->
     }
 }
 
-/// A number of things, by the name of one: `1 process`, `2 processes`.
+/// Formats a count with a pluralized noun: `1 process`, `2 processes`.
 pub(crate) fn count(n: impl Display, what: &str) -> String {
     let n = n.to_string();
     let ending = match (n.as_str(), what.ends_with('s')) {
@@ -56,8 +56,8 @@ pub(crate) fn count(n: impl Display, what: &str) -> String {
     format!("{n} {what}{ending}")
 }
 
-/// A size in the largest binary unit that leaves at least one, with one place
-/// if it is below ten: `512`, `1.5Ki`, `64Mi`.
+/// Formats a size in the largest binary unit that fits, with one decimal place below ten: `512`, `1.5Ki`,
+/// `64Mi`.
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)];
     let Some((name, unit)) = UNITS.into_iter().find(|(_, unit)| bytes >= *unit) else {
@@ -70,23 +70,23 @@ pub(crate) fn bytes(bytes: u64) -> String {
     }
 }
 
-/// Thousandths of a processor as a number of processors: `1.4`.
+/// Formats millicores as a number of CPUs: `1.4`.
 pub(crate) fn processors(millis: u64) -> String {
     (millis as f64 / 1000.0).to_string()
 }
 
-/// A part of a whole, and its percentage: `1.4/2 (70%)`.
+/// Formats a fraction with its percentage: `1.4/2 (70%)`.
 pub(crate) fn share(part: u64, whole: u64, text: fn(u64) -> String) -> String {
     let percent = part.saturating_mul(100).checked_div(whole).unwrap_or(0);
     format!("{}/{} ({percent}%)", text(part), text(whole))
 }
 
-/// Writes a number, or nothing for zero, which means unknown.
+/// Formats a number with `text`, or returns an empty string for zero, which means unknown.
 pub(crate) fn known(value: u64, text: fn(u64) -> String) -> String {
     if value == 0 { String::new() } else { text(value) }
 }
 
-/// Microseconds as people read them: `850 us`, `12.3 ms`, `312 ms`, `4.21 s`.
+/// Formats microseconds in a suitable unit: `850 us`, `12.3 ms`, `312 ms`, `4.21 s`.
 pub(crate) fn micros(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} us"),
@@ -96,17 +96,17 @@ pub(crate) fn micros(us: u64) -> String {
     }
 }
 
-/// A duration as a manifest has it: `100ms`, `10m`.
+/// Formats milliseconds in manifest syntax: `100ms`, `10m`.
 pub(crate) fn setting(ms: u64) -> String {
     humantime::format_duration(Duration::from_millis(ms)).to_string()
 }
 
-/// Writes a duration that may be long: `312 ms`, `4.21 s`, `10m 5s`.
+/// Formats milliseconds for a duration that may be long: `312 ms`, `4.21 s`, `10m 5s`.
 pub(crate) fn span(ms: u64) -> String {
     if ms < 100_000 { millis(ms) } else { setting(ms / 1000 * 1000) }
 }
 
-/// Milliseconds as people read them.
+/// Formats milliseconds in a suitable unit: `12 ms`, `2.50 s`.
 pub(crate) fn millis(ms: u64) -> String {
     if ms < 1_000 { format!("{ms} ms") } else { micros(ms.saturating_mul(1_000)) }
 }

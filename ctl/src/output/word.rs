@@ -1,12 +1,11 @@
-//! Names the values of the API's enumerations: in camelCase as in manifests, and with a
-//! capital letter where they stand in tables.
+//! Display names of the API's enum values: camelCase as in manifests, and capitalized in tables.
 
 use dray_proto::v1 as wire;
 
-/// The name of a value that this program doesn't know. It may come from a newer scheduler.
+/// Display name of an unrecognized enum value, which may come from a newer scheduler.
 const UNKNOWN: &str = "unknown";
 
-/// The name of what a task shall do.
+/// Display name of a task's desired state.
 pub(crate) fn desired(desired: wire::Desired) -> &'static str {
     match desired {
         wire::Desired::Unspecified => UNKNOWN,
@@ -15,7 +14,6 @@ pub(crate) fn desired(desired: wire::Desired) -> &'static str {
     }
 }
 
-/// The name of a task's phase.
 pub(crate) fn task_phase(phase: wire::TaskPhase) -> &'static str {
     match phase {
         wire::TaskPhase::Unspecified | wire::TaskPhase::Unknown => UNKNOWN,
@@ -30,7 +28,6 @@ pub(crate) fn task_phase(phase: wire::TaskPhase) -> &'static str {
     }
 }
 
-/// The name of a node's liveness.
 pub(crate) fn liveness(liveness: wire::Liveness) -> &'static str {
     match liveness {
         wire::Liveness::Unspecified => UNKNOWN,
@@ -39,7 +36,6 @@ pub(crate) fn liveness(liveness: wire::Liveness) -> &'static str {
     }
 }
 
-/// The name of a migration's phase.
 pub(crate) fn migration_phase(phase: wire::MigrationPhase) -> &'static str {
     match phase {
         wire::MigrationPhase::Unspecified => UNKNOWN,
@@ -58,7 +54,6 @@ pub(crate) fn migration_phase(phase: wire::MigrationPhase) -> &'static str {
     }
 }
 
-/// The name of a checkpoint's phase.
 pub(crate) fn checkpoint_phase(phase: wire::CheckpointPhase) -> &'static str {
     match phase {
         wire::CheckpointPhase::Unspecified => UNKNOWN,
@@ -68,7 +63,7 @@ pub(crate) fn checkpoint_phase(phase: wire::CheckpointPhase) -> &'static str {
     }
 }
 
-/// The name of what a checkpoint comes from: a user, a policy or an import.
+/// Display name of a checkpoint's origin: a user, a policy or an import.
 pub(crate) fn origin(origin: wire::CheckpointOrigin) -> &'static str {
     match origin {
         wire::CheckpointOrigin::Unspecified => UNKNOWN,
@@ -78,7 +73,6 @@ pub(crate) fn origin(origin: wire::CheckpointOrigin) -> &'static str {
     }
 }
 
-/// The name of a migration's mode.
 pub(crate) fn migration_mode(mode: wire::MigrationMode) -> &'static str {
     match mode {
         wire::MigrationMode::Unspecified => UNKNOWN,
@@ -90,7 +84,7 @@ pub(crate) fn migration_mode(mode: wire::MigrationMode) -> &'static str {
     }
 }
 
-/// The name of the way in which a migration finds changed pages.
+/// Display name of a migration's dirty page tracking engine.
 pub(crate) fn engine(engine: wire::Engine) -> &'static str {
     match engine {
         wire::Engine::Unspecified => UNKNOWN,
@@ -100,7 +94,7 @@ pub(crate) fn engine(engine: wire::Engine) -> &'static str {
     }
 }
 
-/// The name of what happens to a migration that takes too long.
+/// Display name of the action taken when a migration times out.
 pub(crate) fn on_timeout(on_timeout: wire::OnTimeout) -> &'static str {
     match on_timeout {
         wire::OnTimeout::Unspecified => UNKNOWN,
@@ -110,7 +104,7 @@ pub(crate) fn on_timeout(on_timeout: wire::OnTimeout) -> &'static str {
     }
 }
 
-/// The name of a finding's severity.
+/// Display name of the severity of a migration preflight finding.
 pub(crate) fn severity(severity: wire::finding::Severity) -> &'static str {
     match severity {
         wire::finding::Severity::Unspecified => UNKNOWN,
@@ -120,7 +114,7 @@ pub(crate) fn severity(severity: wire::finding::Severity) -> &'static str {
     }
 }
 
-/// The name of a side of a migration: its source or its target.
+/// Display name of a migration side: source or target.
 pub(crate) fn side(side: wire::Side) -> &'static str {
     match side {
         wire::Side::Unspecified => UNKNOWN,
@@ -129,7 +123,7 @@ pub(crate) fn side(side: wire::Side) -> &'static str {
     }
 }
 
-/// The name of an event's level.
+/// Display name of an event's level.
 pub(crate) fn level(level: wire::EventLevel) -> &'static str {
     match level {
         wire::EventLevel::Unspecified => UNKNOWN,
@@ -138,7 +132,7 @@ pub(crate) fn level(level: wire::EventLevel) -> &'static str {
     }
 }
 
-/// The name of a workload's kind.
+/// Display name of a workload's `spec.type`.
 pub(crate) fn workload_kind(kind: wire::WorkloadKind) -> &'static str {
     match kind {
         wire::WorkloadKind::Unspecified => UNKNOWN,
@@ -149,7 +143,7 @@ pub(crate) fn workload_kind(kind: wire::WorkloadKind) -> &'static str {
     }
 }
 
-/// The name of what `apply` has done to a workload, as kubectl calls it.
+/// Display name of the result of `apply` for a workload, using kubectl's terms.
 pub(crate) fn change(change: wire::Change) -> &'static str {
     match change {
         wire::Change::Unspecified => UNKNOWN,
@@ -159,7 +153,7 @@ pub(crate) fn change(change: wire::Change) -> &'static str {
     }
 }
 
-/// Writes a word with a capital letter: `backOff` becomes `BackOff`.
+/// Capitalizes the first letter: `backOff` becomes `BackOff`.
 pub(crate) fn title(word: &str) -> String {
     let mut letters = word.chars();
     letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()

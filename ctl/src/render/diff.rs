@@ -1,11 +1,11 @@
-//! Shows what `apply` changes, as a unified diff of the specs.
+//! Renders the changes that `apply` would make as a unified diff of workload specs.
 
 use crate::manifest::Spec;
 use crate::output::{Out, Tint, yaml};
 use dray_proto::v1 as wire;
 use similar::TextDiff;
 
-/// Compares two specs. The text is empty if they are equal.
+/// Returns a unified diff of two workload specs, or an empty string if they are equal.
 pub(crate) fn specs(
     name: &str,
     before: Option<wire::WorkloadSpec>,
@@ -13,7 +13,7 @@ pub(crate) fn specs(
 ) -> anyhow::Result<String> {
     let (before, after) = (text(before)?, text(after)?);
     let diff = TextDiff::from_lines(&before, &after);
-    let (from, to) = (format!("workload/{name} (now)"), format!("workload/{name} (new)"));
+    let (from, to) = (format!("workload/{name} (current)"), format!("workload/{name} (new)"));
     Ok(diff.unified_diff().context_radius(3).header(&from, &to).to_string())
 }
 
@@ -24,7 +24,7 @@ fn text(spec: Option<wire::WorkloadSpec>) -> anyhow::Result<String> {
     }
 }
 
-/// Prints a diff, with colours on a terminal.
+/// Prints a diff, colored on a terminal.
 pub(crate) fn print(out: &mut Out, diff: &str) -> std::io::Result<()> {
     for line in diff.lines() {
         let tint = match line.as_bytes().first() {

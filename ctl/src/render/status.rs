@@ -1,4 +1,4 @@
-//! Shows the status of the cluster.
+//! Renders the output of `clusterctl cluster status`.
 
 use crate::object::{Object, is_running};
 use crate::output::table::plain;
@@ -7,7 +7,7 @@ use dray_proto::v1::{Liveness, SchedulerStatus, StatusResponse};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// The documented shape of `cluster status -o json`.
+/// The documented schema of `cluster status -o json`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct StatusView<'a> {
@@ -15,17 +15,17 @@ pub(crate) struct StatusView<'a> {
     version: &'a str,
     cluster_id: &'a str,
     generation: u64,
-    /// The log index that each node has seen, if the cluster is on hold.
+    /// The log index that each node has seen. Present only while the cluster is on hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     hold: Option<&'a BTreeMap<String, u64>>,
-    /// Why schedulers refuse these nodes.
+    /// The nodes that schedulers reject, each with the reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     refused_nodes: BTreeMap<&'a str, &'a str>,
     cluster_cidr: &'a str,
     index: u64,
     level: u32,
     schedulers: Vec<SchedulerView<'a>>,
-    /// How many nodes have each version of the agent.
+    /// Number of nodes per agent version.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     agents: BTreeMap<&'a str, usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +41,7 @@ struct SchedulerView<'a> {
     address: &'a str,
     leader: bool,
     reachable: bool,
-    /// Whether it answers, and belongs to this cluster.
+    /// Whether the scheduler is reachable and belongs to this cluster.
     member: bool,
     cluster_id: &'a str,
     term: u64,
@@ -50,7 +50,7 @@ struct SchedulerView<'a> {
     level: u32,
 }
 
-/// How many nodes or tasks there are, and how many of them work.
+/// The total and ready counts of nodes or tasks.
 #[derive(Clone, Copy, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Counts {
@@ -65,7 +65,7 @@ impl Counts {
 }
 
 impl<'a> StatusView<'a> {
-    /// Takes the schedulers from the status, and counts nodes and tasks if they are given.
+    /// Builds the view from a status response, with node and task counts if those lists are given.
     pub(crate) fn of(
         status: &'a StatusResponse,
         nodes: Option<&'a [Object]>,
@@ -90,7 +90,7 @@ impl<'a> StatusView<'a> {
     }
 }
 
-/// The cluster of the scheduler that answers or, if that one is empty, of another.
+/// Returns the cluster ID of the responding scheduler or, if it has no data, of the first peer that has one.
 fn cluster_id(status: &StatusResponse) -> &str {
     let others = status.schedulers.iter().map(|one| &one.cluster_id);
     std::iter::once(&status.cluster_id).chain(others).find(|id| !id.is_empty()).map_or("", String::as_str)
@@ -100,23 +100,25 @@ fn is_member(status: &StatusResponse, scheduler: &SchedulerStatus) -> bool {
     scheduler.reachable && !scheduler.cluster_id.is_empty() && scheduler.cluster_id == cluster_id(status)
 }
 
-/// The nodes that schedulers refuse. Once the cluster has a leader, only its members' refusals matter.
+/// Returns the nodes that schedulers reject, with reasons. If the cluster has a leader, only rejections by
+/// its members count.
 fn refused_nodes(status: &StatusResponse) -> BTreeMap<&str, &str> {
     let schedulers = status.schedulers.iter().filter(|one| is_member(status, one) || !is_led(status));
     schedulers.flat_map(|one| &one.refused_nodes).map(|(node, why)| (&**node, &**why)).collect()
 }
 
-/// Whether the scheduler that answers reaches more than half of all schedulers.
+/// Whether the responding scheduler can reach a quorum of the cluster's schedulers.
 pub(crate) fn has_majority(status: &StatusResponse) -> bool {
     2 * status.schedulers.iter().filter(|one| is_member(status, one)).count() > status.schedulers.len()
 }
 
-/// Whether a scheduler leads, and a majority can follow it.
+/// Whether the cluster has both a leader and a quorum.
 pub(crate) fn is_led(status: &StatusResponse) -> bool {
     has_majority(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
 }
 
-/// Whether all schedulers and nodes are there.
+/// Whether the cluster is fully healthy: it has a leader, isn't on hold, and all schedulers and nodes are
+/// available.
 pub(crate) fn is_well(status: &StatusResponse, nodes: &[Object]) -> bool {
     let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
     let is_complete = status.schedulers.iter().all(|one| is_member(status, one));
@@ -127,7 +129,7 @@ fn is_ready(node: &Object) -> bool {
     matches!(node, Object::Node(node) if node.liveness() == Liveness::Ready && !node.silent)
 }
 
-/// Prints the status.
+/// Prints the cluster status in the requested format.
 pub(crate) fn print(
     out: &mut Out,
     status: &StatusResponse,
@@ -191,7 +193,7 @@ fn text(view: &StatusView<'_>, is_led: bool) -> String {
         ]
     });
     let mut text =
-        plain(&["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "LEVEL"], rows.collect());
+        plain(&["SCHEDULER", "ADDRESS", "ROLE", "TERM", "APPLIED", "VERSION", "CLUSTER VERSION"], rows.collect());
     text.extend(warnings(view).iter().map(|warning| format!("\n{warning}\n")));
     if view.cluster_id.is_empty() {
         return text;
@@ -199,18 +201,18 @@ fn text(view: &StatusView<'_>, is_led: bool) -> String {
     if !is_led {
         let (heard, all) = (view.schedulers.iter().filter(|one| one.member).count(), view.schedulers.len());
         text.push_str(&format!(
-            "\nno scheduler leads, and {heard} of {all} can be reached: nothing can be changed\n"
+            "\nno leader ({heard} of {all} schedulers reachable): the cluster is read-only\n"
         ));
         text.push_str(
-            "tasks go on where a node reaches more than half of all nodes; elsewhere those with a lease are frozen\n",
+            "tasks keep running on nodes that can reach more than half of all nodes; on other nodes, tasks with a lease are frozen\n",
         );
-        text.push_str("the following is what was last known\n");
+        text.push_str("showing the last known state\n");
     }
     let (nodes, tasks) = (view.nodes.unwrap_or_default(), view.tasks.unwrap_or_default());
     let agents: Vec<String> =
         view.agents.iter().map(|(version, count)| format!("{version} ({count})")).collect();
     text.push_str(&format!(
-        "\nnodes {} of {} ready, tasks {} of {} running\nlevel {}, agents {}, addresses {}, index {}\n",
+        "\nnodes {} of {} ready, tasks {} of {} running\ncluster version {}, agents {}, CIDR {}, index {}\n",
         nodes.ready,
         nodes.all,
         tasks.ready,
@@ -223,12 +225,12 @@ fn text(view: &StatusView<'_>, is_led: bool) -> String {
     text + &format!("cluster {}, generation {}\n", view.cluster_id, view.generation)
 }
 
-/// Says what is wrong with the cluster's identity or log, and what to do about it.
+/// Returns warnings about the cluster's identity or Raft log, each with its remedy.
 fn warnings(view: &StatusView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
     if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
         warnings
-            .push("no scheduler has any data; `clusterctl cluster bootstrap` founds a new cluster".into());
+            .push("no scheduler has any data; run `clusterctl cluster bootstrap` to create a new cluster".into());
     }
     let strangers =
         view.schedulers.iter().filter(|one| one.reachable && !one.member && !view.cluster_id.is_empty());
@@ -238,7 +240,7 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
             other => format!("belongs to cluster {other}"),
         };
         format!(
-            "scheduler {} {has}, and takes no part in cluster {}; see docs/recovery.md",
+            "scheduler {} {has} and is not a member of cluster {}; see docs/recovery.md",
             one.id, view.cluster_id
         )
     }));
@@ -246,9 +248,9 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         let seen: Vec<String> =
             hold.iter().map(|(node, index)| format!("\n  {node} has seen entry {index}")).collect();
         warnings.push(format!(
-            "the cluster is ON HOLD: the schedulers' log lacks entries that nodes have acted on, so it is an old copy{}\n\
-             tasks keep running, nothing can be changed, and `get` shows the old state\n\
-             put the schedulers' newest data back, or accept the loss with `clusterctl cluster resume`; see docs/recovery.md",
+            "the cluster is ON HOLD: the schedulers' log is outdated and lacks entries that nodes have already acted on{}\n\
+            tasks keep running, but the cluster is read-only and `get` shows stale state\n\
+            restore the schedulers' latest data, or accept the data loss with `clusterctl cluster resume`; see docs/recovery.md",
             seen.concat()
         ));
     }
@@ -256,7 +258,7 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
     let refused: Vec<String> =
         view.refused_nodes.iter().filter(is_news).map(|(node, why)| format!("\n  {node}: {why}")).collect();
     if !refused.is_empty() {
-        let what = "these nodes are refused, and leave their containers, images and volumes alone";
+        let what = "these nodes are rejected by the schedulers; their containers, images and volumes are left untouched";
         warnings.push(format!("{what}; see docs/recovery.md{}", refused.concat()));
     }
     warnings

@@ -1,6 +1,6 @@
-//! What people and programs see of sample messages, as files in `golden/`.
-//! `DRAY_BLESS=1 cargo test -p clusterctl` writes them anew; review them as
-//! carefully as code.
+//! Golden tests of the human- and machine-readable output for sample objects.
+//! `DRAY_BLESS=1 cargo test -p clusterctl` regenerates the files in `golden/`; review them as carefully as
+//! code.
 
 use super::*;
 use crate::object::{Kind, task_status};
@@ -86,7 +86,7 @@ fn task() -> wire::Task {
     }
 }
 
-/// Three tasks besides one that runs: one waits for a node, one was killed because its memory was full, one can't serve.
+/// Returns four tasks: one running, one pending, one OOM-killed and one unready.
 fn troubled() -> Vec<Object> {
     let pending = wire::Task {
         id: "redis-1".into(),
@@ -167,7 +167,7 @@ fn round(number: u32, sent_bytes: u64, dirty_bytes: u64, took_us: u64) -> wire::
     wire::Round { number, sent_bytes, dirty_bytes, took_us }
 }
 
-/// A migration whose task still runs on the source.
+/// Returns a migration in the pre-copy phase.
 fn copying() -> wire::Migration {
     let migration = migration();
     wire::Migration {
@@ -282,7 +282,7 @@ fn checkpoint() -> wire::Checkpoint {
     }
 }
 
-/// Two checkpoints: one has failed, one is on no node any more.
+/// Returns two unusable checkpoints: one failed, and one whose file is no longer on any node.
 fn useless() -> [wire::Checkpoint; 2] {
     let failed = wire::Checkpoint {
         name: "redis-0-60".into(),
@@ -323,7 +323,7 @@ fn image() -> wire::Image {
     }
 }
 
-/// A volume that a task uses, and one that was left behind.
+/// Returns one volume in use and one orphaned volume.
 fn volumes() -> Vec<Object> {
     let used = wire::Volume {
         name: "db-0/data".into(),
@@ -361,7 +361,7 @@ fn volumes() -> Vec<Object> {
     vec![Object::Volume(used), Object::Volume(left)]
 }
 
-/// One or more objects of each kind.
+/// Returns sample objects, grouped by kind.
 fn samples() -> Vec<(Kind, Vec<Object>)> {
     let aborted = wire::Migration {
         name: "m-4".into(),
@@ -392,7 +392,7 @@ fn samples() -> Vec<(Kind, Vec<Object>)> {
     ]
 }
 
-/// What [`Out::objects`] writes.
+/// Captures the output of [`Out::objects`].
 fn shown(objects: &[Object], format: Format, single: bool) -> String {
     let written = Written::default();
     let mut out = Out::to(written.clone());

@@ -1,8 +1,8 @@
-//! The shape of `-o json` and `-o yaml`, which programs rely on.
+//! The schema of `-o json` and `-o yaml`, which scripts rely on.
 //!
-//! Names are in camelCase, as in manifests. Enumerations are words. Times are RFC 3339
-//! in UTC. Durations and sizes are numbers, and the field's name ends in the unit.
-//! A field that doesn't apply is left out. Fields may be added, but never renamed.
+//! Field names are camelCase, as in manifests. Enums are strings. Timestamps are RFC 3339 in UTC. Durations
+//! and sizes are numbers, with the unit as a suffix of the field name. Fields that don't apply are omitted.
+//! Fields may be added, but never renamed.
 
 mod preflight;
 mod rebalance;
@@ -14,7 +14,7 @@ use crate::manifest::API_VERSION;
 use crate::object::Object;
 use serde::Serialize;
 
-/// A list of objects.
+/// The `kind: List` envelope for several objects.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ListView<'a> {
@@ -24,13 +24,13 @@ pub(crate) struct ListView<'a> {
 }
 
 impl<'a> ListView<'a> {
-    /// Makes a list of objects in this order.
+    /// Wraps objects in a list, preserving their order.
     pub(crate) fn of(items: &'a [Object]) -> ListView<'a> {
         ListView { api_version: API_VERSION, kind: "List", items }
     }
 }
 
-/// A change that `get -w` reports: an object that has changed or was removed.
+/// A watch event printed by `get -w`: an object that was changed or removed.
 #[derive(Serialize)]
 pub(crate) struct ChangeView<'a> {
     #[serde(flatten)]

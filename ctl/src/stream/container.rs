@@ -1,4 +1,4 @@
-//! What the commands share that work with one container of a task.
+//! Arguments and gRPC helpers shared by the commands that operate on a single container.
 
 use crate::client::{ANSWER_BYTES, Client};
 use crate::error::{CallError, Usage};
@@ -12,16 +12,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-/// How many messages may be on their way to a container.
+/// Capacity of the request channel of a bidirectional stream, in messages.
 const QUEUE: usize = 16;
 
-/// The arguments that name a container.
+/// Arguments that select one container of a task.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Named {
-    /// The task
+    /// Task name
     #[arg(value_name = "TASK")]
     task: String,
-    /// The container, if the task has several
+    /// Container name, for multi-container tasks
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
 }
@@ -32,10 +32,10 @@ impl Named {
     }
 }
 
-/// The formats of results that are no objects of the cluster.
+/// Output formats for results that aren't cluster objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Listing {
-    /// Text for people
+    /// Human-readable text
     #[default]
     Table,
     /// JSON
@@ -50,8 +50,8 @@ pub(crate) fn containers(channel: Channel) -> ContainersClient<Channel> {
     ContainersClient::new(channel).max_decoding_message_size(ANSWER_BYTES)
 }
 
-/// Opens a call with a stream in each direction. The sender is returned only when a scheduler has taken the first message, so
-/// that no input is lost to a scheduler that doesn't answer.
+/// Opens a bidirectional streaming call. The sender is returned only after a scheduler has accepted the first
+/// message, so that no input is lost to an unresponsive scheduler.
 pub(crate) async fn open_streams<Q: Clone, A>(
     client: &Client,
     first: Q,
@@ -60,15 +60,15 @@ pub(crate) async fn open_streams<Q: Clone, A>(
     let sender = RefCell::new(None);
     let attempt = async |channel| {
         let (requests, queue) = mpsc::channel(QUEUE);
-        requests.try_send(first.clone()).map_err(|_| Status::internal("the queue is full"))?;
+        requests.try_send(first.clone()).map_err(|_| Status::internal("request queue is full"))?;
         sender.replace(Some(requests));
         call(channel, ReceiverStream::new(queue)).await
     };
     let answers = client.call(attempt).await?;
-    Ok((sender.take().context("no stream was opened")?, answers))
+    Ok((sender.take().context("failed to open the request stream")?, answers))
 }
 
-/// The next message of a stream.
+/// Receives the next message of a response stream, or `None` at its end.
 pub(crate) async fn next<A>(answers: &mut Streaming<A>) -> Result<Option<A>, CallError> {
     answers.message().await.map_err(|status| CallError::Refused(status.into()))
 }

@@ -1,4 +1,4 @@
-//! Connections from this machine to ports of tasks, by way of a scheduler.
+//! Tunnels local connections to task ports through a scheduler.
 
 use crate::client::{ATTEMPT, Client, Patience};
 use crate::error::CallError;
@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Messages on their way to the task.
+/// Capacity of the channel toward the task, in messages.
 const QUEUE: usize = 16;
-/// The most data in one message.
+/// Maximum number of data bytes per gRPC message.
 const PIECE: usize = 32 << 10;
 
-/// An open connection to a port of a task.
+/// A tunneled connection to a port of a task.
 pub(crate) struct Line {
     requests: mpsc::Sender<ForwardRequest>,
     answers: Streaming<ForwardResponse>,
@@ -30,19 +30,19 @@ impl Line {
             let (requests, queue) = mpsc::channel(QUEUE);
             let start = ForwardStart { to: to.to_owned(), port: port.into() };
             let first = ForwardRequest { message: Some(Message::Start(start)) };
-            requests.try_send(first).map_err(|_| Status::internal("the queue is full"))?;
+            requests.try_send(first).map_err(|_| Status::internal("request queue is full"))?;
             sender.replace(Some(requests));
             let mut answers = TasksClient::new(channel).forward(ReceiverStream::new(queue)).await?;
-            // The first answer says that the task has accepted the connection.
+            // The first response confirms that the task accepted the connection.
             let _open = answers.get_mut().message().await?;
             Ok(answers)
         };
         let answers = client.call_with(Patience::Short, Some(ATTEMPT), call).await?;
-        let closed = || CallError::Refused(Status::aborted("the connection was closed at once").into());
+        let closed = || CallError::Refused(Status::aborted("connection closed immediately").into());
         Ok(Line { requests: sender.take().ok_or_else(closed)?, answers })
     }
 
-    /// Passes on what is sent either way, until both have ended.
+    /// Copies data between `stream` and the task until both directions are closed.
     pub(crate) async fn join(mut self, stream: impl AsyncRead + AsyncWrite) {
         let (mut from, mut to) = split(stream);
         let requests = self.requests;
@@ -61,7 +61,7 @@ impl Line {
                     return;
                 }
             }
-            // If the program has gone, it needn't be told.
+            // Ignore errors: the local client may have disconnected already.
             let _ = to.shutdown().await;
         };
         tokio::join!(there, back);

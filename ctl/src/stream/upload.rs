@@ -1,4 +1,4 @@
-//! Sends a file to a scheduler in pieces.
+//! Splits a file into chunks for upload to a scheduler.
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -7,14 +7,14 @@ use std::sync::Arc;
 use tokio::fs::File;
 use tokio_util::io::ReaderStream;
 
-/// How many bytes of the file one message has.
+/// Number of file bytes per gRPC message.
 const CHUNK: usize = 1 << 20;
 
-/// A function that is called with the number of bytes that were sent so far.
+/// Progress callback, called with the total number of bytes sent so far.
 pub(crate) type Sent = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// The pieces of a file. If the file can't be read to its end, the stream ends early and `unread` gets the error; the
-/// scheduler notices that the rest is missing.
+/// Streams a file in chunks. On a read error, calls `unread` and ends the stream early; the scheduler detects
+/// the short upload.
 pub(crate) fn pieces(
     file: File,
     sent: Sent,

@@ -1,6 +1,8 @@
-//! Waits a little after a workload's tasks are ready: a program that dies a second later hasn't worked.
+//! Checks that a workload's tasks stay ready for a short period, to catch applications that crash right after
+//! startup.
 //!
-//! The scheduler does this for an update. Where nothing worked before there is no update, so the command does it.
+//! The scheduler enforces this during a rolling update. A new workload has no rollout, so the client checks
+//! it.
 
 use super::{Seen, Wanted};
 use crate::object::is_job;
@@ -10,18 +12,20 @@ use std::time::Duration;
 /// How long the tasks must stay ready, unless the workload's `minReady` is shorter.
 const STEADY_MAX: Duration = Duration::from_secs(5);
 
-/// For how long one workload's tasks have been ready.
+/// Tracks how long one workload's tasks have been continuously ready.
 #[derive(Debug, Default)]
 pub(super) struct Steady {
     has_looked: bool,
-    /// Whether the scheduler judges this revision.
+    /// Whether a rollout was observed, in which case the scheduler enforces `minReady`.
     is_update: bool,
-    /// The sum of the tasks' restarts, and how long the command must have waited if that sum stays.
+    /// The tasks' total restart count, and the elapsed wait time at which they pass if that count doesn't
+    /// change.
     due: Option<(u64, Duration)>,
 }
 
 impl Steady {
-    /// Whether the workload has had what is wanted for long enough. `waited` is the time since the waiting began.
+    /// Records the observed state, and returns whether the goal has been met for long enough. `waited` is the
+    /// time since the wait started.
     pub(super) fn look(&mut self, wanted: &Wanted, seen: &Seen, waited: Duration, now_ms: u64) -> bool {
         let is_first = !std::mem::replace(&mut self.has_looked, true);
         let workload = seen.workloads.get(&wanted.workload);
@@ -37,7 +41,8 @@ impl Steady {
         };
         let policy = workload.spec.as_ref().and_then(|spec| UpdatePolicy::try_from(spec.update?).ok());
         let needed = policy.unwrap_or_default().min_ready.min(STEADY_MAX);
-        // A node's clock is compared with ours only for tasks that were ready before the waiting began.
+        // Compare the node's clock with the local one only for tasks that were already ready when the wait
+        // started.
         let passed = Duration::from_millis(if is_first { now_ms.saturating_sub(started_ms) } else { 0 });
         let restarts = tasks().map(|task| u64::from(task.restarts)).sum();
         self.due.take_if(|(before, _)| *before != restarts);
@@ -50,7 +55,7 @@ mod tests {
     use super::*;
     use dray_proto::v1::{Task, TaskPhase, Workload};
 
-    /// Each look has its second, the task's restarts, and whether the waiting ends.
+    /// Each sample is the elapsed seconds, the task's restart count, and whether the wait should finish.
     fn check(age_ms: u64, looks: &[(u64, u32, bool)]) {
         let wanted = Wanted { workload: String::new(), revision: 0, replicas: 1, stays: true };
         let mut steady = Steady::default();

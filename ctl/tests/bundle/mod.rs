@@ -1,4 +1,4 @@
-//! `debug bundle`: what is in the archive, and what must not be.
+//! Tests of `debug bundle`: what the archive contains, and what it must not.
 
 use crate::fake::{Schedulers, Script, Seen};
 use crate::{migration, no_leader, wait_until};
@@ -13,7 +13,8 @@ use tonic::Status;
 const SECRET: &str = "correct \"horse\"\nbattery staple";
 const SHORT: &str = "s3c";
 
-/// A workload whose secrets are in its environment, in its arguments and in what everybody says of it.
+/// Scripts a scheduler whose workload leaks a secret in its environment, arguments, status messages, events
+/// and logs.
 fn telltale(logs: Seen<wire::LogsRequest>) -> Script {
     Script {
         status: Box::new(|_| {
@@ -45,7 +46,7 @@ fn telltale(logs: Seen<wire::LogsRequest>) -> Script {
                 stream: wire::Stream::Stderr.into(),
                 text: format!("{text}\n").into(),
             };
-            // In the middle of what is cut, too.
+            // Also put the secret where the log gets truncated.
             let long = format!("{}{}", "battery staple".repeat(10), "x".repeat((256 << 10) - 70));
             let lines =
                 [vec![line(&long)], SECRET.lines().map(line).collect(), vec![line("the end")]].concat();
@@ -87,7 +88,7 @@ fn tasks() -> Vec<wire::Task> {
     ]
 }
 
-/// Every file in an archive, by its name below the one directory.
+/// Returns the contents of every file in a bundle, keyed by its path below the top-level directory.
 fn unpack(archive: &Path) -> BTreeMap<String, String> {
     let gzip = flate2::read::GzDecoder::new(std::fs::File::open(archive).unwrap());
     let mut files = BTreeMap::new();
@@ -207,7 +208,7 @@ fn where_workloads_cannot_be_had_neither_are_logs() {
 fn where_nothing_can_be_had_there_is_no_file() {
     let dir = tempfile::tempdir().unwrap();
     for (schedulers, why) in
-        [(Schedulers::new().with_dead_one(), "no scheduler answers"), (Schedulers::new(), "no cluster found")]
+        [(Schedulers::new().with_dead_one(), "unable to connect to any scheduler"), (Schedulers::new(), "no cluster found")]
     {
         let output = schedulers.clusterctl("debug bundle").current_dir(dir.path()).output().unwrap();
         let err = String::from_utf8(output.stderr).unwrap();

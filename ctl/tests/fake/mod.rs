@@ -1,4 +1,4 @@
-//! A scheduler that answers as a test wants it to, on a Unix socket.
+//! A fake scheduler that serves scripted responses on a Unix socket.
 
 #![expect(clippy::unwrap_used, reason = "a test that can't be set up must fail")]
 
@@ -20,12 +20,12 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
-/// A function that answers one kind of request.
+/// A scripted handler for a unary RPC.
 type Answer<Q, A> = Box<dyn Fn(Q) -> Result<A, Status> + Send + Sync>;
-/// A function that answers one kind of request with a stream. The stream breaks if the last answer is an error.
+/// A scripted handler for a streaming RPC. The stream breaks if its last item is an error.
 type Answers<Q, A> = Box<dyn Fn(Q) -> Vec<Result<A, Status>> + Send + Sync>;
 
-/// What a scheduler answers. Requests for which a test sets no answer are unimplemented.
+/// The RPC handlers of a fake scheduler. RPCs without a handler return `Unimplemented`.
 pub(crate) struct Script {
     pub(crate) apply: Answer<wire::ApplyWorkloadRequest, wire::ApplyWorkloadResponse>,
     pub(crate) delete: Answer<wire::DeleteWorkloadRequest, wire::Workload>,
@@ -67,10 +67,10 @@ impl Default for Script {
 }
 
 fn unimplemented<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("not in this test"))
+    Err(Status::unimplemented("not scripted in this test"))
 }
 
-/// A directory of schedulers, as `clusterctl local` leaves one.
+/// A set of fake schedulers, with sockets laid out as in a `clusterctl local` directory.
 pub(crate) struct Schedulers {
     runtime: tokio::runtime::Runtime,
     dir: tempfile::TempDir,
@@ -79,14 +79,14 @@ pub(crate) struct Schedulers {
 }
 
 impl Schedulers {
-    /// Makes a directory without schedulers.
+    /// Creates a cluster directory with no schedulers.
     pub(crate) fn new() -> Schedulers {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         Schedulers { runtime, dir: tempfile::tempdir().unwrap(), count: 0, mute: Vec::new() }
     }
 
-    /// Starts a scheduler that answers by this script.
+    /// Adds a scheduler that responds according to `script`.
     pub(crate) fn with(mut self, script: Script) -> Schedulers {
         let listener = std::os::unix::net::UnixListener::bind(self.next_socket()).unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -106,13 +106,13 @@ impl Schedulers {
         self
     }
 
-    /// Leaves a socket that nobody serves.
+    /// Adds a stale socket that refuses connections.
     pub(crate) fn with_dead_one(mut self) -> Schedulers {
         drop(std::os::unix::net::UnixListener::bind(self.next_socket()).unwrap());
         self
     }
 
-    /// Leaves a socket that takes requests and never answers.
+    /// Adds a socket that accepts connections but never responds.
     pub(crate) fn with_mute_one(mut self) -> Schedulers {
         let listener = std::os::unix::net::UnixListener::bind(self.next_socket()).unwrap();
         self.mute.push(listener);
@@ -126,12 +126,13 @@ impl Schedulers {
         dir.join("api.sock")
     }
 
-    /// The directory of the schedulers.
+    /// The cluster directory that contains the schedulers' sockets.
     pub(crate) fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The command `clusterctl` with these arguments. It uses these schedulers.
+    /// Builds a `clusterctl` command that targets these schedulers, with the whitespace-separated arguments
+    /// in `line`.
     pub(crate) fn clusterctl(&self, line: &str) -> std::process::Command {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_clusterctl"));
         command.args(line.split_whitespace()).env_clear().env("DRAY_LOCAL_DIR", self.path());
@@ -139,7 +140,7 @@ impl Schedulers {
         command
     }
 
-    /// Runs `clusterctl`; returns its exit code, output and errors.
+    /// Runs `clusterctl` and returns its exit code, stdout and stderr.
     pub(crate) fn run(&self, line: &str) -> (i32, String, String) {
         let output = self.clusterctl(line).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -147,7 +148,7 @@ impl Schedulers {
     }
 }
 
-/// A list that a script writes and a test reads.
+/// A shared list in which a script records values for the test to inspect.
 #[derive(Clone, Default)]
 pub(crate) struct Seen<T>(Arc<Mutex<Vec<T>>>);
 
@@ -166,8 +167,7 @@ struct Fake(Arc<Script>);
 
 type Stream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Sends items one by one. Then the stream stays open, as a watch does, unless the last item is an
-/// error.
+/// Streams `items`, then keeps the stream open like a watch, unless the last item is an error.
 fn streamed<T: Send + 'static>(items: Vec<Result<T, Status>>) -> Result<Response<Stream<T>>, Status> {
     let breaks = items.last().is_some_and(Result::is_err);
     let items = stream::iter(items);
@@ -266,7 +266,7 @@ impl Tasks for Fake {
         Ok(Response::new(stream::iter(items).boxed()))
     }
 
-    /// Sends back what it gets.
+    /// Echoes the forwarded data back to the client.
     async fn forward(
         &self,
         request: Request<Streaming<wire::ForwardRequest>>,
@@ -282,7 +282,7 @@ impl Tasks for Fake {
         Ok(Response::new(Box::pin(answers)))
     }
 
-    /// A shell that knows three words: its terminal, what it reads, and `exit N`.
+    /// A fake shell that prints its TTY settings, echoes its input, and exits on `exit N`.
     async fn exec(
         &self,
         request: Request<Streaming<wire::ExecRequest>>,
@@ -376,7 +376,7 @@ impl Migrations for Fake {
 impl Nodes for Fake {
     type WatchStream = Stream<wire::WatchResponse>;
 
-    /// Any node is there, and is being drained.
+    /// Reports no connections for any node.
     async fn connections(
         &self,
         _: Request<wire::GetRequest>,

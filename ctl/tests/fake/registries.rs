@@ -1,4 +1,4 @@
-//! The fake scheduler's cluster has every image already.
+//! The fake scheduler's registry service, for which every image pull succeeds immediately.
 
 use super::{Fake, Stream, streamed, unimplemented};
 use dray_proto::v1 as wire;

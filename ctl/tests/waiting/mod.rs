@@ -1,4 +1,4 @@
-//! `--wait` with many tasks.
+//! Tests `--wait` with a large number of tasks.
 
 use crate::fake::{Schedulers, Script};
 use crate::{applied, manifest, sent};

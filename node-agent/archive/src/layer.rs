@@ -1,7 +1,8 @@
-//! What a container has written to its root file system: as a list of changes, and as a layer of an image.
+//! Exports the changes to a container's root filesystem, as a list of paths (`diff`) or as an image layer
+//! (`commit`).
 //!
-//! Both are read from the upper directory of the container's overlay. Nothing that is mounted in the container is in that
-//! directory: no volume, no tmpfs, and so no secret.
+//! Both are read from the overlayfs upper directory. That directory excludes everything mounted in the
+//! container, so volumes, tmpfs contents and secrets are never exported.
 
 use crate::overlay::{Difference, differences, is_whiteout};
 use crate::pack::Packer;
@@ -15,11 +16,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use tar::EntryType;
 
-/// In a layer's archive, this prefix marks a name as deleted (OCI image specification, "Whiteouts").
+/// File name prefix that marks a path as deleted in a layer archive (OCI image specification, "Whiteouts").
 const WHITEOUT_PREFIX: &str = ".wh.";
 /// In a layer's archive, a file of this name marks its directory as opaque.
 const OPAQUE_FILE: &str = ".wh..wh..opq";
-/// The kernel's limit for an extended attribute, and for the list of their names (xattr(7)).
+/// Kernel limit on the size of an xattr value, and of a file's list of xattr names (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// The writable layer of a container.
@@ -29,32 +30,31 @@ pub struct Written {
     pub upper: OwnedFd,
     /// The unpacked layers of the image, lowest first.
     pub layers: Vec<PathBuf>,
-    /// The absolute paths of what Dray has made for the container, such as mount points and `/etc/hosts`. They are left out.
+    /// Absolute paths that Dray created for the container, such as mount points and `/etc/hosts`. They are
+    /// excluded from exports.
     pub provided: Vec<PathBuf>,
 }
 
 /// How a path differs from the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// The image doesn't have the path.
+    /// The path does not exist in the image.
     Added,
-    /// The container has written to the file, or to something in the directory.
+    /// The container modified the file, or something in the directory.
     Changed,
-    /// Only the image has the path.
+    /// The container deleted a path that exists in the image.
     Deleted,
 }
 
 impl Written {
-    /// All changes, by absolute path.
-    ///
-    /// # Errors
-    /// A directory can't be read.
+    /// Lists all changes relative to the image, keyed by absolute path.
     pub fn changes(&self) -> io::Result<BTreeMap<PathBuf, Change>> {
         let mut changes = BTreeMap::new();
         self.visit(|Difference { path, found, image, replaces }| {
             let path = Path::new("/").join(path);
             if let Some(image) = image.filter(|_| replaces) {
-                // The names that the container still sees are visited next, which corrects their entries.
+                // Entries that are still visible in the container are visited next, which overwrites this
+                // status.
                 changes.extend(image.names()?.iter().map(|name| (path.join(name), Change::Deleted)));
             }
             let change = if image.is_some() { Change::Changed } else { Change::Added };
@@ -65,10 +65,10 @@ impl Written {
         Ok(changes)
     }
 
-    /// Writes the layer as an archive, as the OCI image specification describes it.
+    /// Writes the layer as a tar archive in the OCI layer format.
     ///
     /// # Errors
-    /// A file can't be read or has a name that no image can have, or the archive can't be written.
+    /// Fails on I/O errors, or if a file name starts with the reserved prefix `.wh.`.
     pub fn pack(&self, archive: impl Write) -> io::Result<()> {
         let mut packer = Packer::new(archive);
         self.visit(|difference| add_to_layer(&mut packer, difference))?;
@@ -84,7 +84,7 @@ impl Written {
         })
     }
 
-    /// Forgets the directories that have changed only because Dray has put something into them.
+    /// Drops directories that changed only because Dray injected a path below them.
     fn forget_provided_parents(&self, changes: &mut BTreeMap<PathBuf, Change>) {
         for parent in self.provided.iter().flat_map(|provided| provided.ancestors()) {
             let next = changes.range(parent.to_owned()..).nth(1);
@@ -100,7 +100,7 @@ fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> 
     let Difference { path, found, image, replaces } = difference;
     let name = path.file_name().unwrap_or_default();
     if name.as_encoded_bytes().starts_with(WHITEOUT_PREFIX.as_bytes()) {
-        return Err(io::Error::other("no image can have a name that begins with .wh.; rename the file"));
+        return Err(io::Error::other("file names starting with .wh. are reserved in image layers; rename the file"));
     }
     if is_whiteout(found) {
         let marker: OsString = [OsStr::new(WHITEOUT_PREFIX), name].into_iter().collect();
@@ -117,7 +117,7 @@ fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> 
     Ok(())
 }
 
-/// The extended attributes of a file as PAX records, without those of overlayfs and of the node's security modules.
+/// Returns a file's xattrs as PAX records, excluding those of overlayfs and of the node's security modules.
 fn attribute_records(file: &File) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
     let length = flistxattr(file, &mut buffer[..])?;

@@ -1,8 +1,9 @@
-//! Files of containers as tar archives: for `clusterctl cp`, `diff` and `commit`.
+//! Packs and unpacks container files as tar archives, for `clusterctl cp`, `diff` and `commit`.
 //!
-//! This crate trusts neither a directory tree nor an archive. A container can replace a directory by a symbolic link while the
-//! tree is read or written. So every step goes from an open directory to one name in it, and follows no link. The package `tar`
-//! only reads and writes the format: its own functions for directories work with paths.
+//! Both directory trees and archives are untrusted: a container can swap a directory for a symlink while the
+//! tree is read or written. Paths are therefore resolved one component at a time from an open directory,
+//! without following symlinks. The `tar` crate is used only for the format, because its directory helpers are
+//! path-based.
 
 #![forbid(unsafe_code)]
 
@@ -21,7 +22,7 @@ pub use unpack::{Destination, unpack};
 use std::io;
 use std::path::Path;
 
-/// Adds a path to the text of an error.
+/// Returns a `map_err` adapter that prefixes the error message with `path`.
 fn at<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {
     move |cause| {
         let cause = cause.into();

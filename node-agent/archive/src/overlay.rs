@@ -1,7 +1,8 @@
-//! Reads the directories of an overlay as the kernel merges them (`Documentation/filesystems/overlayfs.rst`).
+//! Reads overlayfs layers with the kernel's merge semantics (`Documentation/filesystems/overlayfs.rst`).
 //!
-//! Overlayfs marks a deleted file by a device 0:0, a *whiteout*. A directory that has replaced another one is *opaque*. A
-//! directory of the image that was renamed has a *redirect* to its old path, and its files stay in the image's layers.
+//! Overlayfs marks a deleted file with a 0:0 device, a *whiteout*. A directory that replaced another one is
+//! *opaque*. A renamed image directory has a *redirect* to its old path, and its files stay in the lower
+//! layers.
 
 use crate::at;
 use crate::walk::{Content, Found, below, check_depth, names};
@@ -14,20 +15,21 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
-/// A path at which the container sees something else than its image has.
+/// A path at which the container's filesystem differs from its image.
 pub(crate) struct Difference<'a> {
     pub(crate) path: &'a Path,
-    /// What the container sees, or a whiteout.
+    /// The file visible in the container, or a whiteout.
     pub(crate) found: &'a Found,
-    /// What the image has at the path.
+    /// The image's entry at this path, if any.
     pub(crate) image: Option<&'a Lower>,
-    /// Whether this is a directory that shows nothing of the image's directory. All that it shows follows as differences.
+    /// Whether this is a directory that hides the image's directory at the same path. All of its entries
+    /// follow as differences.
     pub(crate) replaces: bool,
 }
 
 type Visit<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
 
-/// What the image has at one path. Layers never change, so paths are safe here.
+/// The image's entry at one path. Image layers are immutable, so path-based access is safe.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Lower {
     /// The file or directory in the highest layer that has it.
@@ -38,9 +40,9 @@ pub(crate) struct Lower {
 
 /// A directory of the upper layer.
 struct Merged {
-    /// What the image has at the directory's path.
+    /// The image's entry at this directory's path.
     image: Lower,
-    /// What the container sees of the image in the directory.
+    /// The image contents visible in this directory, after applying opaque markers and redirects.
     shown: Lower,
     /// See [`Difference::replaces`].
     replaces: bool,
@@ -49,7 +51,7 @@ struct Merged {
 /// Visits all differences between an overlay and its lower layers, which are listed lowest first.
 pub(crate) fn differences(upper: &Found, layers: &[PathBuf], visit: &mut Visit<'_>) -> io::Result<()> {
     let root = Lower { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
-    // The directories from the root down to the present one.
+    // Stack of directories from the root to the current one.
     let mut above = vec![Merged { image: root.clone(), shown: root.clone(), replaces: false }];
     below(upper, Path::new(""), &mut |path, found| {
         above.truncate(path.components().count());
@@ -71,7 +73,8 @@ pub(crate) fn differences(upper: &Found, layers: &[PathBuf], visit: &mut Visit<'
     })
 }
 
-/// What the container sees of the image in a directory of the upper layer.
+/// Resolves which image contents are visible in an upper-layer directory, honoring opaque markers and
+/// redirects.
 fn shown_in(directory: &File, name: &OsStr, parent: &Lower, root: &Lower) -> Option<Lower> {
     if is_opaque(directory) {
         return None;
@@ -84,7 +87,7 @@ fn shown_in(directory: &File, name: &OsStr, parent: &Lower, root: &Lower) -> Opt
     })
 }
 
-/// Visits the files of the image that a renamed directory has taken along, except the `covered` names, which are sorted.
+/// Visits the image files inside a renamed directory, except those in the sorted list `covered`.
 fn visit_moved(
     parent: &Path,
     merged: &Merged,
@@ -104,7 +107,7 @@ fn visit_moved(
 }
 
 impl Lower {
-    /// What the image has under a name in this directory.
+    /// Looks up `name` in this image directory, honoring whiteouts and opaque directories.
     fn find(&self, name: &OsStr) -> Option<Lower> {
         let mut directories = Vec::new();
         for path in self.directories.iter().map(|directory| directory.join(name)) {
@@ -122,7 +125,7 @@ impl Lower {
         Some(Lower { top: directories.first()?.clone(), directories })
     }
 
-    /// The names that the image has in this directory.
+    /// Lists the entries of this image directory, merged across layers.
     pub(crate) fn names(&self) -> io::Result<BTreeSet<OsString>> {
         let mut all = BTreeSet::new();
         for directory in &self.directories {
@@ -141,7 +144,7 @@ fn is_opaque(directory: &File) -> bool {
     attribute(directory, "trusted.overlay.opaque").is_some_and(|value| value == "y")
 }
 
-/// An extended attribute that is no longer than a path.
+/// Reads an xattr whose value is at most `PATH_MAX` bytes long.
 fn attribute(directory: &File, name: &str) -> Option<OsString> {
     let mut value = [0; 4096];
     let length = fgetxattr(directory, name, &mut value[..]).ok()?;

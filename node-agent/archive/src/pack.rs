@@ -1,4 +1,4 @@
-//! Writes files into an archive.
+//! Packs files into a tar archive.
 
 use crate::at;
 use crate::walk::{Content, Found, below};
@@ -9,7 +9,8 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType, Header};
 
-/// The name that a source has in its archive. The name is empty if only the contents of a directory are meant: `/etc/.`.
+/// Returns the top-level name of `source` in its archive. Empty if only a directory's contents are copied, as
+/// in `/etc/.`.
 #[must_use]
 pub fn top_name(source: &str) -> &str {
     match source.trim_end_matches('/').rsplit('/').next() {
@@ -18,18 +19,15 @@ pub fn top_name(source: &str) -> &str {
     }
 }
 
-/// Writes a file or a directory as an archive, under its [`top_name`]. With `follow_link`, a source that is a symbolic link
-/// stands for the link's target.
-///
-/// # Errors
-/// A file can't be read, or the archive can't be written. The error names the file.
+/// Packs a file or directory into a tar archive, under its [`top_name`]. If `source` is a symlink and
+/// `follow_link` is set, packs the link's target instead.
 pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<()> {
     let (name, source) = (Path::new(top_name(source)), Path::new(source));
     let path = if follow_link { source.canonicalize().map_err(at(source))? } else { source.to_owned() };
     let top = Found::open(CWD, &path).map_err(at(source))?;
     if top.is_of_kernel() || matches!(top.content, Content::Special(_)) {
         let refusal =
-            "devices, pipes, sockets and files of /proc and /sys can't be copied; read them with `cat`";
+            "cannot copy devices, pipes, sockets or files in /proc and /sys; use `cat` to read them";
         return Err(at(source)(io::Error::other(refusal)));
     }
     let mut packer = Packer::new(archive);
@@ -40,10 +38,10 @@ pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<
     packer.finish()
 }
 
-/// An archive that is being written.
+/// A tar writer that preserves hard links.
 pub(crate) struct Packer<W: Write> {
     pub(crate) archive: Builder<W>,
-    /// The first path of each file that has several, by device and inode.
+    /// The first archived path of each hard-linked file, keyed by device and inode.
     linked: BTreeMap<(u64, u64), PathBuf>,
 }
 
@@ -52,7 +50,7 @@ impl<W: Write> Packer<W> {
         Packer { archive: Builder::new(archive), linked: BTreeMap::new() }
     }
 
-    /// Adds one file. A socket is left out, because tar has no entry for sockets.
+    /// Adds one file. Sockets are skipped because tar cannot represent them.
     pub(crate) fn add(&mut self, path: &Path, Found { stat, content }: &Found) -> io::Result<()> {
         match content {
             Content::Regular(file) => self.add_regular(path, stat, file),
@@ -84,12 +82,12 @@ impl<W: Write> Packer<W> {
         }
         let mut header = header(stat, EntryType::Regular);
         header.set_size(stat.st_size.unsigned_abs());
-        // The header has promised a size. More or fewer bytes would be read as further entries.
+        // Write exactly the size in the header. Any other length would corrupt the following entries.
         let mut content = file.take(stat.st_size.unsigned_abs());
         self.archive.append_data(&mut header, path, &mut content)?;
         match content.limit() {
             0 => Ok(()),
-            _ => Err(io::Error::other("the file became shorter while it was read; try again")),
+            _ => Err(io::Error::other("file was truncated while being read; try again")),
         }
     }
 
@@ -98,7 +96,8 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Owners are numbers. Looking up their names would load libraries of the container (CVE-2019-14271).
+/// Builds a tar header with numeric owners only. Resolving user names would load libraries from the container
+/// (CVE-2019-14271).
 fn header(stat: &Stat, kind: EntryType) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);

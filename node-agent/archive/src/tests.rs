@@ -7,7 +7,7 @@ fn to<'a>(path: &'a Path, name: &'a str) -> Destination<'a> {
     Destination { path, name, owners: false, set_id: false }
 }
 
-/// An archive with these kinds, paths and link targets, which nobody has checked.
+/// Builds an archive from (type, path, link target) entries, bypassing the `tar` crate's path validation.
 fn forged(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for (kind, path, target) in entries {

@@ -1,11 +1,11 @@
-//! Makes the files of an archive, at the place that the user has named and nowhere else.
+//! Extracts a tar archive without writing outside the requested destination.
 //!
-//! The archive may be hostile (CVE-2019-1002101, CVE-2019-11249 and CVE-2019-11251 of `kubectl cp`). So:
+//! The archive may be malicious (see `kubectl cp`'s CVE-2019-1002101, CVE-2019-11249 and CVE-2019-11251), so:
 //!
-//! - Every entry must lie below the one name that the user has asked for, and has no `..` in its path.
-//! - Symbolic links are made, but never followed.
-//! - No file that exists is opened. A new file takes the old one's name when it is complete.
-//! - A directory that exists keeps its owner and its mode.
+//! - Every entry must be under the requested top-level name and must not contain `..`.
+//! - Symlinks are created but never followed.
+//! - Existing files are never opened. A new file is renamed over the old one once it is complete.
+//! - Existing directories keep their owner and mode.
 
 use crate::at;
 use crate::walk::open_without_magic;
@@ -25,20 +25,21 @@ use tar::{Archive, Entry, EntryType, Header};
 /// Where and how an archive is unpacked.
 #[derive(Debug, Clone, Copy)]
 pub struct Destination<'a> {
-    /// As for cp(1): a directory that gets the source, or else the source's new path.
+    /// As in cp(1): an existing directory to copy into, or else the path of the copy.
     pub path: &'a Path,
     /// The source's [`crate::top_name`].
     pub name: &'a str,
-    /// Whether files get the owners that the archive names.
+    /// Whether to apply the owners recorded in the archive.
     pub owners: bool,
     /// Whether files keep their set-user-ID and set-group-ID bits.
     pub set_id: bool,
 }
 
-/// Unpacks an archive. Returns the paths of the devices and named pipes in it, which are not made.
+/// Unpacks an archive. Devices and named pipes are skipped, and their paths are returned.
 ///
 /// # Errors
-/// The archive is damaged or leads elsewhere, or a file can't be made. Files that were complete by then stay.
+/// Fails if the archive is corrupt or escapes the destination, or if a file cannot be created. Files already
+/// extracted are kept.
 pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf>> {
     let mut tree = Tree::open(to).map_err(at(to.path))?;
     let mut archive = Archive::new(archive);
@@ -47,32 +48,33 @@ pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf
         let path = entry.path()?.into_owned();
         tree.add(&path, &mut entry).map_err(at(&path))?;
     }
-    // The sender may have an error to tell after the last entry.
+    // Drain the stream: the sender may report an error after the last entry.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     tree.finish()
 }
 
-/// The files that are being made.
+/// State of an extraction in progress.
 struct Tree<'a> {
     to: Destination<'a>,
-    /// The directory in which everything is made.
+    /// The directory to extract into.
     root: File,
-    /// The source's name in `root`. Empty if `root` itself gets the source's contents.
+    /// The name of the copy inside `root`. Empty if the source's contents go directly into `root`.
     top: PathBuf,
-    /// Whether the destination ends with a slash and doesn't exist. Then the source must be a directory.
+    /// Whether the destination ends with a slash and does not exist, which requires the source to be a
+    /// directory.
     wants_directory: bool,
-    /// The name of each file until it is complete.
+    /// Temporary name under which each file is written before it is renamed into place.
     temporary: String,
-    /// New directories get their modes last, because a mode may forbid writing.
+    /// New directories. Their modes are applied last, because a mode may forbid writing.
     directories: Vec<(PathBuf, Header)>,
     left_out: Vec<PathBuf>,
 }
 
 impl<'a> Tree<'a> {
     fn open(to: Destination<'a>) -> io::Result<Tree<'a>> {
-        // An earlier copy from the container may have made this link.
+        // An earlier copy from the container may have planted this symlink.
         if to.path.is_symlink() {
-            return Err(io::Error::other("the destination is a symbolic link; name its target instead"));
+            return Err(io::Error::other("destination is a symbolic link; specify its target instead"));
         }
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
@@ -108,17 +110,17 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
-    /// Turns a path of the archive into a path below the root.
+    /// Validates an archive path and maps it to a path relative to `root`.
     fn placed(&self, named: &Path) -> io::Result<PathBuf> {
         let plain: PathBuf = named.components().filter(|part| *part != Component::CurDir).collect();
         let is_plain = plain.components().all(|part| matches!(part, Component::Normal(_)));
         let rest = plain.strip_prefix(self.to.name).ok().filter(|_| is_plain);
         let rest =
-            rest.ok_or_else(|| io::Error::other("the archive names a path outside of what is copied"))?;
+            rest.ok_or_else(|| io::Error::other("archive entry is outside the path being copied"))?;
         Ok(self.top.iter().chain(rest).collect())
     }
 
-    /// Opens the directory that holds a path, and returns the path's last name. Missing directories are made.
+    /// Opens the parent directory of `path`, creating missing directories, and returns it with the file name.
     fn parent(&self, path: &Path) -> io::Result<(File, OsString)> {
         let mut names = path.iter();
         let last = names.next_back().ok_or(Errno::ISDIR)?;
@@ -141,20 +143,20 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
-    /// Makes a file or a link under the temporary name, and then gives it its path.
+    /// Creates a file or link under the temporary name, then renames it to `path`.
     fn replace(&self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
         if self.wants_directory && path == self.top {
-            return Err(io::Error::other(format!("there is no directory {}", self.to.path.display())));
+            return Err(io::Error::other(format!("directory {} not found", self.to.path.display())));
         }
         let (parent, name) = self.parent(path)?;
         let old =
             statat(&parent, &name, AtFlags::SYMLINK_NOFOLLOW).map(|old| FileType::from_raw_mode(old.st_mode));
         if old.is_ok_and(|old| !matches!(old, FileType::RegularFile | FileType::Symlink)) {
-            return Err(io::Error::other("a directory or a device is in the way of this file"));
+            return Err(io::Error::other("cannot overwrite a directory or special file with a file"));
         }
         let made =
             self.make(&parent, entry).and_then(|()| Ok(renameat(&parent, &self.temporary, &parent, &name)?));
-        // Usually the name is gone by now.
+        // The temporary name is usually gone after the rename.
         let _ = unlinkat(&parent, &self.temporary, AtFlags::empty());
         made
     }
@@ -175,7 +177,7 @@ impl<'a> Tree<'a> {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let mut file = File::from(openat(parent, &self.temporary, flags, Mode::RUSR | Mode::WUSR)?);
                 if io::copy(entry, &mut file)? != entry.size() {
-                    return Err(io::Error::other("the archive ends within this file"));
+                    return Err(io::Error::other("unexpected end of archive"));
                 }
                 self.set_metadata(&file, entry.header())
             }
@@ -190,10 +192,10 @@ impl<'a> Tree<'a> {
         Ok((Some(Uid::from_raw(id(header.uid()?)?)), Some(Gid::from_raw(id(header.gid()?)?))))
     }
 
-    /// Sets the owner first, because that clears set-user-ID bits.
+    /// Applies owner, mode and mtime. The owner goes first, because chown clears set-user-ID bits.
     fn set_metadata(&self, file: &File, header: &Header) -> io::Result<()> {
         let (user, group) = self.owner(header)?;
-        fchown(file, user, group).map_err(|errno| io::Error::other(format!("set the owner: {errno}")))?;
+        fchown(file, user, group).map_err(|errno| io::Error::other(format!("failed to set owner: {errno}")))?;
         let allowed = if self.to.set_id { 0o7777 } else { 0o1777 };
         fchmod(file, Mode::from_raw_mode(header.mode()? & allowed))?;
         let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(header.mtime()?));
@@ -209,7 +211,7 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Opens a directory, and makes it first if it is missing. Also returns whether the directory is new.
+/// Opens a directory, creating it if missing. Also returns whether it was created.
 fn ensure_directory(parent: &File, name: &OsStr, mode: u32) -> io::Result<(File, bool)> {
     match mkdirat(parent, name, Mode::from_raw_mode(mode)) {
         made @ (Ok(()) | Err(Errno::EXIST)) => Ok((open_directory(parent, name)?, made.is_ok())),
@@ -221,7 +223,7 @@ fn open_directory(parent: &File, name: &OsStr) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match openat(parent, name, flags, Mode::empty()) {
         Err(Errno::NOTDIR | Errno::LOOP) => Err(io::Error::other(format!(
-            "a file or a symbolic link is in the way of the directory {}",
+            "cannot overwrite file or symbolic link {} with a directory",
             name.display()
         ))),
         opened => Ok(opened?.into()),

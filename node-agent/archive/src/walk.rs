@@ -1,4 +1,4 @@
-//! Visits everything in a directory tree that somebody else may change meanwhile.
+//! Walks a directory tree safely while an untrusted process may be modifying it.
 
 use crate::at;
 use rustix::fs::{
@@ -12,16 +12,16 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// How deep directories may be nested. Each level takes a descriptor and some of the stack.
+/// Maximum directory nesting depth. Each level uses a file descriptor and stack space.
 const DEPTH_MAX: usize = 256;
 
-/// One file of any kind.
+/// A file of any type, with its metadata and contents.
 pub(crate) struct Found {
     pub(crate) stat: Stat,
     pub(crate) content: Content,
 }
 
-/// What can be read of a file.
+/// The contents of a file, by file type.
 pub(crate) enum Content {
     Directory(File),
     Regular(File),
@@ -31,7 +31,7 @@ pub(crate) enum Content {
 }
 
 impl Found {
-    /// Opens a name in a directory. If the name is a symbolic link, the result is the link.
+    /// Opens `name` in the directory `parent`, without following a symlink.
     pub(crate) fn open(parent: BorrowedFd<'_>, name: &Path) -> Result<Found, Errno> {
         let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let content = match FileType::from_raw_mode(stat.st_mode) {
@@ -44,7 +44,8 @@ impl Found {
         Ok(Found { stat, content })
     }
 
-    /// The name may mean another file by now, so only the opened file is asked what it is.
+    /// Opens a file or directory and stats the descriptor, because `name` may have been replaced since the
+    /// first stat.
     fn open_content(parent: BorrowedFd<'_>, name: &Path) -> Result<Found, Errno> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = File::from(open_without_magic(parent, name, flags)?);
@@ -65,14 +66,16 @@ impl Found {
         }
     }
 
-    /// Whether the file is in `/proc` or `/sys`. Files there don't tell their true size, which tar needs in advance.
+    /// Whether the file is on procfs or sysfs. Such files don't report their true size, which tar needs in
+    /// advance.
     pub(crate) fn is_of_kernel(&self) -> bool {
         let system = self.file().and_then(|file| fstatfs(file).ok());
         system.is_some_and(|system| matches!(system.f_type, 0x9fa0 | 0x6265_6572))
     }
 }
 
-/// Opens a path, but not through a link such as `/proc/1/root`, which may lead into another container of the task.
+/// Opens a path without following magic links such as `/proc/1/root`, which may lead into another container
+/// of the task.
 pub(crate) fn open_without_magic(
     parent: BorrowedFd<'_>,
     path: &Path,
@@ -81,15 +84,15 @@ pub(crate) fn open_without_magic(
     openat2(parent, path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS)
 }
 
-/// Refuses a directory that lies so deep that a walk could run out of stack.
+/// Rejects a path nested so deeply that the walk could overflow the stack.
 pub(crate) fn check_depth(path: &Path) -> io::Result<()> {
     if path.components().count() > DEPTH_MAX {
-        return Err(at(path)(io::Error::other(format!("more than {DEPTH_MAX} directories are nested"))));
+        return Err(at(path)(io::Error::other(format!("directory depth exceeds {DEPTH_MAX}"))));
     }
     Ok(())
 }
 
-/// Visits everything below `top`, whose path is `path`: a directory before its contents, and names in their order.
+/// Visits everything under the directory `top`, located at `path`, in pre-order and sorted by name.
 pub(crate) fn below(
     top: &Found,
     path: &Path,
@@ -113,7 +116,7 @@ pub(crate) fn below(
     Ok(())
 }
 
-/// The names in a directory, sorted.
+/// Lists the entries of a directory, sorted by name.
 pub(crate) fn names(directory: &File) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for entry in Dir::read_from(directory)? {

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! CRIU starts ─► freeze ─► frozen() ─► CRIU dumps ─► freeze again ─► held() ─┬─ Kill: all killed, then thawed
-//!     runs        stopped from here on                                      └─ Keep: CRIU lets go, stays frozen
+//!    running      stopped from here on                                      └─ Keep: CRIU detaches, stays frozen
 //! ```
 //!
-//! The cgroup freezer keeps the container stopped, not CRIU. From the call of `frozen()` on, the container runs again only
-//! after a call of [`Freezer::thaw`]. This module itself thaws a container only after it has killed all of it. This holds
-//! if CRIU fails, if CRIU is killed, if a hook refuses, and if the caller's process dies while CRIU waits for it. (In that
-//! last case CRIU sees its socket closed, lets go of the container, and leaves the cgroup frozen as it found it.) Thawing
-//! is up to the caller, who knows whether the container may run.
+//! The cgroup freezer, not CRIU, keeps the container stopped. Once the `frozen` hook is called, the container
+//! resumes only through [`Freezer::thaw`]. This module thaws a container only after killing all its
+//! processes. That holds even if CRIU fails or is killed, if a hook refuses, or if the calling process dies
+//! while CRIU waits for it. (In the last case, CRIU sees its socket close, detaches, and leaves the cgroup
+//! frozen as it found it.) Thawing is left to the caller, which knows whether the container may run.
 
 pub use checkpoint_inspect::spec::{DumpSpec, LogLevel};
 
@@ -43,107 +43,109 @@ use checkpoint_inspect::verify::{Noting, Seizing};
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "dump.log";
 
-/// The configuration file for what a request can't say. For each open file CRIU looks for a build id in its first page, which the
-/// disk has to read if the program doesn't (`O_DIRECT`): a database with 50 files stood still for another 30 ms. The size will do,
-/// because the target has the same image, and gets all other files with the task.
+/// Name and contents of the CRIU config file for options that RPC cannot set. By default, CRIU looks for a
+/// build ID in the first page of each open file, which needs a disk read if the page is not cached
+/// (`O_DIRECT`): that added 30 ms of freeze time for a database with 50 files. Validating the size is enough,
+/// because the target has the same container image and receives all other files with the task.
 const SETTINGS: (&str, &str) = ("criu.conf", "file-validation filesize\n");
 
-/// What happens to a container whose images are complete.
+/// What to do with a container once its dump is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// The container runs elsewhere, so this one is killed. None of its tasks runs another instruction, and no peer
-    /// notices.
+    /// Kill the container because it now runs elsewhere. No thread executes another instruction, and network
+    /// peers notice nothing.
     Kill,
-    /// The container stays as it was, frozen.
+    /// Leave the container intact and frozen.
     Keep,
 }
 
-/// The caller's functions that are called while CRIU waits.
+/// Callbacks that run at fixed points of a dump while CRIU waits.
 pub struct DumpHooks<'a> {
-    /// Called when CRIU is ready and the container still runs. A refusal ends the dump, and nothing has happened.
+    /// Called when CRIU is ready and the container is still running. A refusal aborts the dump with no side
+    /// effects.
     pub ready: &'a mut dyn FnMut() -> Result<(), Refused>,
-    /// Called when the container has just been frozen and CRIU has touched nothing. The caller raises the network shield,
-    /// copies the memory that CRIU is not to carry, and returns the ranges of that memory. A refusal ends the dump.
+    /// Called right after the container is frozen, before CRIU touches it. The hook blocks the container's
+    /// ingress traffic, copies the memory to exclude from the dump, and returns the ranges of that memory. A
+    /// refusal aborts the dump.
     pub frozen: &'a mut dyn FnMut() -> Result<Carried, Refused>,
-    /// Called when the images are complete and the container is still frozen. The caller decides what happens to the
-    /// container, and may take as long as it needs.
+    /// Called when the images are complete and the container is still frozen. Decides whether to kill or keep
+    /// the container, and may block indefinitely.
     pub held: &'a mut dyn FnMut(&Phases) -> Fate,
 }
 
-/// How long each part of a dump took, so far.
+/// The duration of each completed phase of a dump.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Phases {
-    /// From the start of CRIU to the end of the `ready` hook. The container ran.
+    /// Time from starting CRIU until the `ready` hook returned. The container was still running.
     pub start: Duration,
-    /// Freezing the container, and the `frozen` hook.
+    /// Time to freeze the container and run the `frozen` hook.
     pub freeze: Duration,
-    /// The dump by CRIU. The container was frozen.
+    /// Time that CRIU took to dump the frozen container.
     pub dump: Duration,
-    /// The part of `dump` in which CRIU waited for the snapshot that the restored container is compared with.
+    /// The part of `dump` that CRIU spent waiting for the verification snapshot, against which the restored
+    /// container is compared.
     pub snapshot: Duration,
-    /// Whether CRIU was kept from seeing the memory that the caller carries. If not, the images have that memory, too.
+    /// Whether the memory that the caller transfers itself was excluded from the dump. If not, the images
+    /// contain it too.
     pub withheld: bool,
-    /// The `held` hook, in which the caller decided.
+    /// Time spent in the `held` hook, deciding whether to kill or keep the container.
     pub held: Duration,
-    /// Killing the container, or letting go of it.
+    /// Time to kill the container or detach from it.
     pub finish: Duration,
 }
 
-/// How a dump ended.
+/// The state in which a successful dump left the container.
 #[derive(Debug)]
 pub enum Outcome {
-    /// The container has been killed. Its parent still has to reap its init.
+    /// The container was killed. Its parent still has to reap the init process.
     Killed {
-        /// How long each part took.
         phases: Phases,
-        /// An error that CRIU reported after the container had been killed.
+        /// An error that CRIU reported after the container was killed.
         complaint: Option<SessionError>,
     },
-    /// The container is as it was before the dump, but frozen.
+    /// The container is unchanged by the dump, but frozen.
     Kept {
-        /// How long each part took.
         phases: Phases,
     },
 }
 
-/// Why a dump failed. If the dump had frozen the container, it is still frozen, and otherwise as it was.
+/// An error dumping a container. If the dump had already frozen the container, it stays frozen; it is
+/// otherwise unchanged.
 #[derive(Debug, Error)]
 pub enum DumpError {
-    /// The directory for images or logs can't be opened.
-    #[error("open {path}")]
+    /// The image or log directory, or another path that the dump needs, is inaccessible.
+    #[error("failed to access {path}")]
     Directory {
-        /// The directory.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
     /// CRIU failed, or a hook refused.
-    #[error("dump process {init}")]
+    #[error("failed to dump the container with init PID {init}")]
     Criu {
-        /// The process id of the container's init.
         init: i32,
-        /// The cause.
         #[source]
         cause: SessionError,
     },
     /// CRIU was killed, and the container could not be frozen again. The container may be running.
-    #[error("freeze the container again after CRIU was killed")]
+    #[error("failed to refreeze the container after CRIU was killed")]
     Freeze(#[source] FreezerError),
-    /// CRIU was killed, and the container's TCP connections are still in repair mode. A thaw would reset them.
-    #[error("take the container's connections out of repair mode after CRIU was killed")]
+    /// CRIU was killed and left the container's TCP connections in repair mode. Thawing the container would
+    /// reset them.
+    #[error("failed to take the container's TCP connections out of repair mode after CRIU was killed")]
     Heal(#[source] SocketError),
 }
 
-/// Dumps a container. The call returns when the container has been killed or let go, so it needs a thread of its own.
+/// Dumps a container with CRIU. Blocks until the container is killed or CRIU detaches, so call it on a
+/// dedicated thread.
 ///
 /// # Errors
-/// When the container can't be dumped. [`DumpError`] says in which state the container is then.
+/// [`DumpError`] describes the state in which a failed dump leaves the container.
 pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result<Outcome, DumpError> {
     let images = open(&spec.images)?;
     let logs = open(&spec.logs)?;
     let failed = |cause: SessionError| DumpError::Criu { init: spec.init, cause };
-    // This is needed once per process, and takes time that is better spent while the container still runs.
+    // One-time, per-process initialization. Do it while the container is still running.
     withhold::prepare();
     runaways::prepare();
     let mut run = Run::new(spec, hooks);
@@ -172,13 +174,14 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
             Err(failed(cause))
         }
         (Err(cause), _) => Err(failed(cause)),
-        // CRIU kills the container by itself unless it is refused, and reports success only after it was answered at
-        // `post-dump`.
+        // CRIU reports success only if the `post-dump` hook did not refuse, and it then kills the container
+        // itself.
         (Ok(_), _) => Ok(Outcome::Killed { phases, complaint: None }),
     }
 }
 
-/// Tells CRIU of a pid namespace that belongs to another container.
+/// Returns the `--external` argument for a PID namespace that belongs to another container, if the container
+/// shares one.
 fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
     if spec.shares != Some(Shares::Processes) {
         return Ok(None);
@@ -188,13 +191,13 @@ fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, DumpError> {
     Ok(Some(format!("pid[{inode}]:{SHARED_PIDS_KEY}")))
 }
 
-/// Repairs a container whose CRIU has been killed: freezes it again, and takes its connections out of repair mode.
+/// Recovers a container after CRIU was killed: refreezes it and takes its TCP connections out of repair mode.
 fn heal(freezer: &Freezer) -> Result<(), DumpError> {
     freezer.freeze(FREEZE_TIMEOUT).map_err(DumpError::Freeze)?;
     sockets::leave_repair(freezer).map(drop).map_err(DumpError::Heal)
 }
 
-/// The request to CRIU. `watched` has the paths of the files that the container watches. Pure.
+/// Builds the CRIU dump request. `watched` lists the paths that the container watches with inotify. Pure.
 fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Request {
     let external = |path: &PathBuf| format!("mnt[{}]:{}", path.display(), mount_key(path));
     let options = Options {
@@ -231,7 +234,7 @@ enum Decided {
     Kept,
 }
 
-/// The state of one dump.
+/// The state of a dump in progress.
 struct Run<'a> {
     spec: &'a DumpSpec,
     hooks: DumpHooks<'a>,
@@ -283,16 +286,16 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// CRIU is ready. The container stands still from here on.
+    /// Handles `pre-dump`: freezes the container, which stays stopped from here on.
     fn freeze(&mut self) -> Answer {
         (self.hooks.ready)()?;
         self.phases.start = self.lap();
         vfork::freeze(&self.spec.freezer)?;
-        // The hook comes before any refusal: from its call on, the caller thaws.
+        // Call the `frozen` hook before any refusal: it makes the caller responsible for thawing.
         let entrance = self.spec.freezer.close_entrance();
         self.carried = (self.hooks.frozen)()?;
         self.entrance =
-            Some(entrance.map_err(|_| Refused::because("a command is just entering the container (exec)"))?);
+            Some(entrance.map_err(|_| Refused::because("an exec command is starting in the container"))?);
         runaways::check(&self.spec.freezer)?;
         self.seizing = Some(Seizing::begin(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
@@ -302,7 +305,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// CRIU has seized all tasks, and has changed nothing of them yet.
+    /// Starts taking the verification snapshot, once CRIU has seized all threads but not yet modified them.
     fn begin_snapshot(&mut self) -> Answer {
         let began = Instant::now();
         let noting = self.seizing.take().map(|seizing| seizing.end(self.spec));
@@ -316,13 +319,14 @@ impl<'a> Run<'a> {
         let noting = self
             .snapshot
             .take()
-            .ok_or_else(|| Refused::because("this CRIU is too old: run deploy/setup-host.sh"))?;
+            .ok_or_else(|| Refused::because("the installed CRIU is too old: run deploy/setup-host.sh"))?;
         noting.end(&self.spec.images).map_err(|error| refusal(&error))?;
         self.phases.snapshot += began.elapsed();
         Ok(())
     }
 
-    /// CRIU has seized all tasks and is about to look at their memory.
+    /// Excludes the caller-transferred memory from the dump, once CRIU has seized all threads and is about to
+    /// read their memory.
     fn withhold(&mut self, criu: i32) -> Answer {
         if self.carried.is_empty() {
             return Ok(());
@@ -333,8 +337,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The images are complete. CRIU thawed the cgroup after it had seized the tasks. The cgroup is frozen again here, so
-    /// that the tasks stay stopped even if CRIU is killed.
+    /// Handles `post-dump`: finalizes the images, then kills or keeps the container. CRIU thawed the cgroup
+    /// after seizing the threads, so it is refrozen here to keep them stopped even if CRIU is killed.
     fn hold(&mut self) -> Answer {
         self.loopback.iter_mut().for_each(Closed::open);
         self.phases.dump = self.lap();
@@ -359,7 +363,7 @@ impl<'a> Run<'a> {
             }
             Fate::Keep => {
                 self.fate = Some(Decided::Kept);
-                Err(Refused::because("the container stays"))
+                Err(Refused::because("the container is kept after the dump"))
             }
         }
     }

@@ -1,20 +1,23 @@
 //! Restores a container from a directory of images. The container becomes a child of the caller.
 //!
 //! ```text
-//! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─► thawed, runs
-//!                                        in its cgroups,     gets locks      complete;     verified:
-//!                                        network still empty and memory      frozen        the last no
+//! prepare: CRIU starts, waits ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─►
+//! thawed, running
+//!                                        in its cgroups,     gets locks      complete;     verified; last
+//!                                        network still empty and memory      frozen        chance to abort
 //! ```
 //!
-//! CRIU gives the processes their ids, capabilities and filters only after `post-restore`. So they are frozen before CRIU lets go of
-//! them, and verified when it has. From then on the freezer keeps them still.
+//! CRIU sets the processes' credentials, capabilities and seccomp filters only after `post-restore`. So the
+//! container is frozen before CRIU detaches and verified afterwards. From then on, the freezer keeps it
+//! stopped.
 //!
-//! The shim calls this, and the restored init becomes its child: the init is first a child of CRIU, and when CRIU ends it
-//! passes to the shim, which is the reaper of its orphans. (CRIU could make the init its own sibling. But then CRIU would
-//! trace the init until the end of the restore, and nobody else could make calls in it while it is held.)
+//! The caller is the shim. The restored init starts as a child of CRIU and is reparented to the shim, a child
+//! subreaper, when CRIU exits. (CRIU could create init as its own sibling, but it would then ptrace init
+//! until the end of the restore, which would prevent syscall injection while init is held.)
 //!
-//! CRIU itself starts in a cgroup namespace whose root is the container's cgroup, and the container inherits that
-//! namespace. But CRIU stays in the caller's cgroups, so that the container's limits and freezer don't concern it.
+//! CRIU starts in a cgroup namespace rooted at the container's cgroup, and the container inherits that
+//! namespace. CRIU itself stays in the caller's cgroups, so the container's limits and freezer do not affect
+//! it.
 
 mod run;
 
@@ -46,97 +49,88 @@ use run::{Checkpoint, Run};
 /// The name of CRIU's log within the log directory.
 const LOG: &str = "restore.log";
 
-/// The container's ends of new pipes for standard input, output and error. None where the dumped container had no pipe.
+/// The container's ends of the new stdin, stdout and stderr pipes. `None` where the dumped container had no
+/// pipe.
 pub type Stdio<'a> = [Option<BorrowedFd<'a>>; 3];
 
-/// A CRIU that has started and waits for images.
+/// A restore whose CRIU process is already running and waiting for the images.
 #[derive(Debug)]
 pub struct Prepared {
     spec: RestoreSpec,
     session: Session,
     _breakpoints: QuickBreakpoints,
-    /// The numbers of the descriptors that CRIU has inherited for standard input, output and error.
+    /// Descriptor numbers of the stdin, stdout and stderr pipes that CRIU inherited.
     stdio: [Option<i32>; 3],
-    /// The descriptor that CRIU takes for a shared pid namespace.
+    /// Placeholder descriptor that CRIU treats as the shared PID namespace.
     pids: Option<InheritFd>,
-    /// The init of the task's main container.
+    /// Init PID of the task's main container.
     main: Option<i32>,
 }
 
-/// A restored container, which runs.
+/// A restored, running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
-    /// The process id of its init, which is a child of the caller.
+    /// PID of the container's init, which is a child of the caller.
     pub init: i32,
-    /// How long each part took.
     pub phases: RestorePhases,
-    /// The restrictions of this node that the container lacked before.
+    /// Restrictions of this node that the dumped container lacked and that image validation added.
     pub tightened: BTreeSet<Tightened>,
 }
 
-/// How long each part of a restore took.
+/// The duration of each phase of a restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestorePhases {
-    /// From the request until the container was complete, without the hook for `setup-namespaces`.
+    /// Time from the restore request until the container was fully restored, excluding the `setup-namespaces`
+    /// hook.
     pub restore: Duration,
-    /// The hook for `setup-namespaces`.
+    /// Time spent in the `setup-namespaces` hook.
     pub network: Duration,
-    /// The hooks for `post-restore` and `post-resume`. Nothing of the container ran.
+    /// Time spent in the `post-restore` and `post-resume` hooks, before the container ran.
     pub held: Duration,
-    /// From the end of the last hook until the container ran.
+    /// Time from the end of the last hook until the container was running.
     pub resume: Duration,
 }
 
-/// Why a restore failed. Nothing of the container has run, and all of it has been killed. If CRIU was killed before it
-/// could reap the container's init, the caller has to reap it.
+/// An error restoring a container. The container never ran, and all its processes have been killed. If CRIU
+/// was killed before it could reap the container's init, the caller must reap it.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// A directory can't be opened, or a descriptor can't be duplicated.
-    #[error("open {path}")]
+    /// A path could not be opened, or a descriptor could not be duplicated.
+    #[error("failed to open {path}")]
     Open {
-        /// The directory or descriptor.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The caller can't become the reaper of its orphans.
-    #[error("become a reaper of orphans")]
+    #[error("failed to become a child subreaper")]
     Reaper(#[source] io::Error),
-    /// The checkpoint's description can't be read, or the restore lacks one of its mounts.
-    #[error("use the checkpoint's description")]
+    /// The dump manifest could not be read, or it lists a mount that the restore does not provide.
+    #[error("failed to load the dump manifest")]
     Manifest(#[from] ManifestError),
-    /// CRIU's list of file locks can't be read.
-    #[error("find out which files the container had locked")]
+    /// CRIU's list of file locks could not be read.
+    #[error("failed to determine the container's file locks")]
     Locks(#[from] LockError),
-    /// The images ask for more than the container may have.
-    #[error("this node refuses the task's images")]
+    /// The images are malformed or request more privileges than the container is allowed.
+    #[error("the task's CRIU images failed validation on this node")]
     Guard(#[from] GuardError),
-    /// CRIU's images can't be changed as needed.
-    #[error("prepare the images")]
+    #[error("failed to prepare the CRIU images for restore")]
     Image(#[from] ImageError),
-    /// The container can't be brought into the namespaces that it shares.
-    #[error("enter the namespaces of the task's main container")]
+    #[error("failed to join the namespaces of the task's main container")]
     Join(#[source] io::Error),
-    /// The restored container isn't what it must be.
+    /// The restored container failed verification.
     #[error(transparent)]
     Verify(VerifyError),
     /// CRIU failed, or a hook refused.
-    #[error("restore from {images}")]
+    #[error("failed to restore the container from {images}")]
     Criu {
-        /// The directory of the images.
         images: PathBuf,
-        /// The cause.
         #[source]
         cause: SessionError,
     },
 }
 
-/// Starts CRIU for a restore, before there are images. The caller becomes the reaper of its orphans
-/// (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
-///
-/// # Errors
-/// When CRIU can't be started.
+/// Starts CRIU for a restore ahead of time, before the images are available. Makes the caller a child
+/// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
 pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepared, RestoreError> {
     set_child_subreaper(true).map_err(|errno| RestoreError::Reaper(errno.into()))?;
     verify::prepare();
@@ -146,13 +140,14 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepa
         let Some(stream) = stream else { continue };
         let copy: OwnedFd = stream
             .try_clone_to_owned()
-            .map_err(|cause| RestoreError::Open { path: PathBuf::from("a standard stream"), cause })?;
+            .map_err(|cause| RestoreError::Open { path: PathBuf::from("a stdio pipe"), cause })?;
         *number = Some(copy.as_raw_fd());
         inherit.push(copy);
     }
     let mut pids = None;
     if spec.shares == Some(Shares::Processes) {
-        // CRIU wants a namespace to enter. It gets the one that it is in: the real one doesn't exist yet, and `Joining` enters that.
+        // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its own as a
+        // placeholder; `Joining` joins the real one.
         let own = open(Path::new("/proc/self/ns/pid"))?;
         pids = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
         inherit.push(own.into());
@@ -165,10 +160,7 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: Stdio<'_>) -> Result<Prepa
     Ok(Prepared { spec, session, _breakpoints: QuickBreakpoints::begin(), stdio: numbers, pids, main: None })
 }
 
-/// Calls [`prepare`], and then [`Prepared::run`].
-///
-/// # Errors
-/// See [`RestoreError`].
+/// Restores a container in one step: calls [`prepare`], then [`Prepared::run`].
 pub fn restore(
     criu: &Criu,
     spec: RestoreSpec,
@@ -179,29 +171,29 @@ pub fn restore(
 }
 
 impl Prepared {
-    /// The process id of the CRIU that waits.
+    /// Returns the PID of the waiting CRIU process.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.session.pid()
     }
 
-    /// Names the init of the container whose namespaces this one shares. That container's restore must have reached
-    /// `setup-namespaces`.
+    /// Sets the init PID of the container whose namespaces this container shares. That container's restore
+    /// must have reached `setup-namespaces`.
     pub fn beside(&mut self, main: i32) {
         self.main = Some(main);
     }
 
-    /// Restores the container. The call returns when the container runs.
+    /// Restores the container and returns once it is running.
     ///
-    /// `hook` is called at every event at which CRIU waits, and may take as long as it needs. It may refuse,
-    /// which ends the restore. Nothing of the container runs before `post-resume` is answered.
-    /// Before `setup-namespaces` the init is put into the container's cgroups.
+    /// `hook` is called for every CRIU notification and may block indefinitely. A refusal aborts the restore.
+    /// Init is placed in the container's cgroups before the `setup-namespaces` hook, and no container code
+    /// runs until the `post-resume` hook returns.
     ///
-    /// The restored init gets no signal when its parent dies, even if it had asked for one. [`die_with_parent`] asks for it
-    /// again.
+    /// The restored init has no parent-death signal, even if it had one when dumped. Use [`die_with_parent`]
+    /// to set it again.
     ///
     /// # Errors
-    /// See [`RestoreError`].
+    /// [`RestoreError`] describes the state that a failed restore leaves behind.
     pub fn run(mut self, hook: &mut dyn FnMut(Notification) -> Answer) -> Result<Restored, RestoreError> {
         let manifest = Manifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
@@ -226,17 +218,18 @@ impl Prepared {
     }
 }
 
-/// Has the kernel kill a restored init when its parent dies. An init that is started in the usual way asks for that by
-/// itself.
+/// Sets `PR_SET_PDEATHSIG` in a restored init, so that the kernel kills it when its parent dies. A normally
+/// started init sets this itself.
 ///
 /// # Errors
-/// When the init has ended, or doesn't stop to make the call.
+/// Fails if init has exited or does not stop for syscall injection.
 pub fn die_with_parent(init: i32) -> Result<(), InjectError> {
     let signal = [libc::PR_SET_PDEATHSIG, libc::SIGKILL].map(|number| u64::from(number.unsigned_abs()));
     visit(init, |visit| visit.call(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop))
 }
 
-/// Tells CRIU which descriptor replaces which pipe. If two streams are one pipe, CRIU wants to hear of it once.
+/// Maps each dumped stdio pipe to the descriptor that replaces it. A pipe shared by two streams must be
+/// listed only once.
 fn inherited(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
     let mut found: Vec<InheritFd> = Vec::new();
     for (pipe, number) in pipes.iter().zip(numbers) {
@@ -249,7 +242,7 @@ fn inherited(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
     found
 }
 
-/// The request to CRIU. Pure.
+/// Builds the CRIU restore request. Pure.
 fn request(
     spec: &RestoreSpec,
     inherit_fd: Vec<InheritFd>,

@@ -1,9 +1,13 @@
-//! Finds threads that would run their own code in a dump, while CRIU has suspended their seccomp filters.
+//! Detects threads that could escape CRIU's control and run their own code during a dump, while their seccomp
+//! filters are suspended.
 //!
-//! - A thread in **32-bit mode** cuts the address of CRIU's code short, and can have its own code there.
-//! - CRIU lets a thread with a **pending stop signal** run until the signal stops it. The kernel may drop the signal instead.
+//! - A thread in **32-bit mode** truncates the address of CRIU's parasite code and may have its own code at
+//!   the truncated address.
+//! - CRIU resumes a thread with a **pending stop signal** until the signal stops it, but the kernel may
+//!   discard the signal instead.
 //!
-//! `/proc` doesn't show the mode of a frozen thread, so a BPF iterator asks the kernel. Without BPF nothing is found.
+//! `/proc` does not expose the mode of a frozen thread, so a BPF task iterator reads it. Without BPF, nothing
+//! is detected.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,34 +18,34 @@ use checkpoint_process::freezer::Freezer;
 use checkpoint_process::vmas::btf::{self, Types};
 use dray_linux::bpf::{self, Threads, step};
 
-/// The code segment of 64-bit programs on x86.
+/// Code segment selector of 64-bit user code on x86.
 const NATIVE_CODE: u64 = 0x33;
 const STOP_SIGNALS: u64 = 1 << (libc::SIGSTOP - 1) | 1 << (libc::SIGTSTP - 1);
 
-/// Loads the program. That takes time once, best while nothing is frozen.
+/// Loads the BPF iterator program on first use. Loading is slow, so call this before freezing a container.
 pub(crate) fn prepare() -> Option<&'static OwnedFd> {
     static PROGRAM: OnceLock<Option<OwnedFd>> = OnceLock::new();
     let load = || {
         let bytes = std::fs::read(btf::FILE).ok()?;
         let types = Types::parse(&bytes)?;
-        // Before Linux 6.1 the iterator can't be limited to one process.
+        // Before Linux 6.1, the task iterator cannot be restricted to one process.
         types.offset("bpf_iter_seq_task_common", "pid")?;
         bpf::load(&program(&types)?, types.function("bpf_iter_task")?).ok()
     };
     PROGRAM.get_or_init(load).as_ref()
 }
 
-/// Refuses a frozen container that has such a thread.
+/// Refuses to dump a frozen container that has a thread in 32-bit mode or with a pending stop signal.
 pub(crate) fn check(freezer: &Freezer) -> Result<(), Refused> {
     let Some(program) = prepare() else { return Ok(()) };
     for pid in freezer.pids().map_err(|error| refusal(&error))? {
         if let Some(what) = find(program, pid).map_err(|error| refusal(&error))? {
-            // A thread that has exited has no registers left, and only looks like one in 32-bit mode.
+            // An exited thread has no registers left, so it only appears to be in 32-bit mode.
             if let Some(blocker) = checkpoint_inspect::preflight::zombies::with_threads(&[pid]) {
                 return Err(Refused::because(blocker.to_string()));
             }
             let process = checkpoint_inspect::preflight::facts::name(pid);
-            return Err(Refused::because(format!("{process} {what}, which CRIU can't save safely")));
+            return Err(Refused::because(format!("{process} {what}, which CRIU cannot checkpoint safely")));
         }
     }
     Ok(())
@@ -54,11 +58,12 @@ fn find(program: &OwnedFd, pid: i32) -> io::Result<Option<&'static str>> {
         let [code, pending, blocked, shared] = thread.map(u64::from_ne_bytes);
         let is_stopping = (pending | shared) & !blocked & STOP_SIGNALS != 0;
         let foreign = (code != NATIVE_CODE).then_some("has a thread in 32-bit mode");
-        foreign.or(is_stopping.then_some("has a stop signal pending (SIGCONT removes it)"))
+        foreign.or(is_stopping.then_some("has a pending stop signal (send SIGCONT to clear it)"))
     }))
 }
 
-/// `if (task) seq_write(meta->seq, {its code segment, its pending and its blocked signals, those pending for its process})`.
+/// Assembles the BPF iterator program:
+/// `if (task) seq_write(meta->seq, {cs, pending, blocked, shared_pending})`.
 fn program(types: &Types<'_>) -> Option<[u64; 22]> {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, LOAD_SHORT, MOVE, SET, STORE};
     const STACK: u8 = 10;

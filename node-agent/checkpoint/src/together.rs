@@ -1,10 +1,12 @@
-//! Dumps the containers of a task in one freeze. Each container has a CRIU of its own, and all of them work at the same time.
+//! Dumps all containers of a task in one freeze, with one CRIU process per container running in parallel.
 //!
 //! ```text
-//! all CRIUs are ready -> all containers are frozen -> frozen() -> all are dumped -> held() -> all have the same fate
+//! all CRIUs are ready -> all containers are frozen -> frozen() -> all are dumped -> held() -> all killed or
+//! all kept
 //! ```
 //!
-//! No container is dumped before all stand still. Each has a freezer of its own, because CRIU thaws the cgroup that it dumps.
+//! No container is dumped until all are frozen. Each has its own freezer, because CRIU thaws the cgroup that
+//! it dumps.
 
 use std::cell::Cell;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -17,10 +19,11 @@ use checkpoint_fixups::vfork;
 use checkpoint_inspect::spec::DumpSpec;
 use checkpoint_memory::withhold::Carried;
 
-/// Dumps several containers as [`dump`] does one. Each hook is called once, for all containers.
+/// Like [`dump`], but dumps multiple containers in one freeze. Each hook is called once for all containers.
 ///
 /// # Errors
-/// When one of the containers can't be dumped. All of them are then left as [`DumpError`] says.
+/// Fails if any container cannot be dumped. All containers are then left in the state that [`DumpError`]
+/// describes.
 pub fn dump_together(
     criu: &Criu,
     main: &DumpSpec,
@@ -31,7 +34,7 @@ pub fn dump_together(
         let (followers, threads): (Vec<_>, Vec<_>) =
             others.iter().map(|spec| Follower::begin(scope, criu, spec)).unzip();
         let outcome = lead(criu, main, &followers, hooks);
-        // A CRIU that still waits is refused by this, and lets go of its container.
+        // Closing the channels aborts any CRIU that is still waiting, which then detaches from its container.
         drop(followers);
         let ended = threads
             .into_iter()
@@ -41,7 +44,7 @@ pub fn dump_together(
     })
 }
 
-/// Dumps the main container, and takes the others through the same steps.
+/// Dumps the main container and drives the secondary containers through the same phases in lockstep.
 fn lead(
     criu: &Criu,
     main: &DumpSpec,
@@ -56,7 +59,8 @@ fn lead(
         followers.iter().try_for_each(|follower| vfork::freeze(&follower.spec.freezer))?;
         let carried = (hooks.frozen)()?;
         if !followers.is_empty() {
-            // The other dumps may begin before that of the main container, and end after it.
+            // Block loopback for the whole task, because the other dumps may start before and finish after
+            // the main container's.
             loopback.set(Some(Closed::new(main.init, "companions")?));
         }
         followers
@@ -71,7 +75,7 @@ fn lead(
             (hooks.held)(&Phases { dump: phases.dump + began.elapsed(), ..*phases })
         });
         for follower in followers {
-            // A dump that has failed needs no fate.
+            // Sending fails if that container's dump has already failed, in which case it needs no decision.
             let _failed = follower.fate.send(fate);
         }
         fate
@@ -79,10 +83,10 @@ fn lead(
     dump(criu, main, DumpHooks { ready: &mut ready, frozen: &mut frozen, held: &mut held })
 }
 
-/// The dump of a container other than the main one.
+/// Handle to the thread that dumps one secondary container.
 struct Follower<'a> {
     spec: &'a DumpSpec,
-    /// Gets a message when CRIU is ready, and another when the images are complete.
+    /// Receives one message when CRIU is ready and another when the images are complete.
     reached: Receiver<()>,
     go: Sender<Carried>,
     fate: Sender<Fate>,
@@ -114,7 +118,7 @@ impl<'a> Follower<'a> {
 }
 
 fn called_off() -> Refused {
-    Refused::because("another container of the task can't be dumped")
+    Refused::because("the dump of another container in the task failed")
 }
 
 fn is_called_off(error: &DumpError) -> bool {

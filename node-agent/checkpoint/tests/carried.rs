@@ -1,4 +1,5 @@
-//! Real containers whose memory goes by way of a store and a pager, past CRIU. Needs what `container.rs` needs.
+//! Dump and restore of real containers whose memory bypasses CRIU, through the page store and the pager. Has
+//! the same requirements as `container.rs`.
 
 #![expect(unreachable_pub, reason = "the fixture is a module of several test binaries")]
 
@@ -22,13 +23,13 @@ use container_checkpoint::{
 };
 use fixture::{Container, PATIENCE, chain, criu, holding, workload};
 
-/// Not a test: this binary is also the program in the container.
+/// Not a test: the entry point when this binary runs as the container's workload.
 #[test]
 fn workload() {
     workload::run_if_asked();
 }
 
-/// Dumps all but the memory, which goes into a store.
+/// Dumps and kills the container, with its memory going into a page store instead of the CRIU images.
 fn dump_away(container: &mut Container) -> SealedStore {
     let mut store = new_store();
     let freezer = container.freezer();
@@ -57,23 +58,24 @@ fn dump_with(container: &mut Container, take: &mut dyn FnMut() -> Result<Carried
     match outcome.unwrap_or_else(|error| panic!("{}", chain(&error))) {
         Outcome::Killed { phases, complaint: None } => {
             eprintln!("{phases:?}");
-            assert!(phases.withheld, "CRIU has dumped the memory, too");
+            assert!(phases.withheld, "the memory was not excluded from the CRIU dump");
         }
         other => panic!("{other:?}"),
     }
     container.wait_until_gone();
 }
 
-/// A store that is filled in rounds while the container runs.
+/// A page store that is filled in pre-copy rounds while the container runs.
 struct Copy {
     tracker: Tracker,
     store: Store,
-    /// What of each process is in the store.
+    /// The pages in the store, by container PID.
     there: BTreeMap<u32, Ranges>,
 }
 
 impl Copy {
-    /// Sends what changed; returns what must be withheld, and how many pages were sent.
+    /// Runs one pre-copy round. Returns the ranges to exclude from the CRIU dump, and the number of pages
+    /// sent.
     fn round(&mut self, frozen: bool) -> (Carried, u64) {
         let scan = self.tracker.scan().expect("scan");
         for ended in &scan.ended {
@@ -103,7 +105,7 @@ impl Copy {
         tracker.owe(found.pid, &unread);
         tracker.sent_nothing(found.pid, &zero);
         store.drop_pages(found.process, &zero);
-        store.set_carried(found.process, found.mappings.clone()).expect("few");
+        store.set_carried(found.process, found.mappings.clone()).expect("within the range limit");
         *there = there.intersect(&found.present).subtract(&zero).union(&delivered);
         delivered.pages()
     }
@@ -116,14 +118,14 @@ fn images_bytes(images: &Path) -> u64 {
         .sum()
 }
 
-/// Restores, with a pager, and returns it still at work.
+/// Restores the container with a pager, and returns the pager while it is still filling memory.
 fn restore(container: &mut Container, store: SealedStore) -> Result<(Restored, Pager), String> {
     let freezer = container.freezer();
     let (mut store, mut pager) = (Some(store), None);
     let restored = container.restore(&mut |notification| {
         if notification.event == Event::PostRestore {
             let begun = Instant::now();
-            let store = store.take().expect("held once");
+            let store = store.take().expect("only one post-restore notification");
             let mut started = Pager::start(store, freezer.pids().expect("pids")).expect("a pager");
             let report = report(&mut started);
             eprintln!("{report:?} after {:?}", begun.elapsed());
@@ -134,7 +136,7 @@ fn restore(container: &mut Container, store: SealedStore) -> Result<(Restored, P
         }
         Ok(())
     })?;
-    Ok((restored, pager.expect("held")))
+    Ok((restored, pager.expect("a post-restore notification")))
 }
 
 fn report(pager: &mut Pager) -> Report {
@@ -143,7 +145,7 @@ fn report(pager: &mut Pager) -> Report {
         if let Some(report) = pager.report() {
             return report;
         }
-        assert!(Instant::now() < deadline, "no report");
+        assert!(Instant::now() < deadline, "timed out waiting for a pager report");
         thread::sleep(Duration::from_micros(200));
     }
 }
@@ -173,7 +175,8 @@ fn a_container_with_much_memory_goes_there_and_back() {
     there_and_back(256, 2);
 }
 
-/// The whole engine: rounds while it runs, the rest while it is frozen, and only that.
+/// Pre-copies memory while the container runs, and checks that only the remaining dirty pages are sent during
+/// the freeze.
 #[test]
 fn a_container_that_was_copied_while_it_ran_goes_there_and_back() {
     let mut container = Container::start(64);
@@ -183,7 +186,8 @@ fn a_container_that_was_copied_while_it_ran_goes_there_and_back() {
     }
 }
 
-/// Returns how many pages were sent in the first round, and in the last.
+/// Pre-copies, dumps and restores the container. Returns the number of pages sent in the first and the last
+/// round.
 fn copied_there_and_back(container: &mut Container) -> [u64; 2] {
     container.rounds.next();
     let tracker = Tracker::new(Engine::detect(), container.freezer()).with_files();
@@ -210,7 +214,7 @@ fn copied_there_and_back(container: &mut Container) -> [u64; 2] {
     [first, last]
 }
 
-/// What CRIU carries goes along with what is carried past it.
+/// Checks that memory dumped by CRIU is restored correctly alongside memory from the page store.
 fn held_there_and_back(what: &str) {
     let mut container = Container::holding(what, &|_| {});
     for _ in 0..2 {
@@ -222,7 +226,7 @@ fn held_there_and_back(what: &str) {
     }
 }
 
-/// By CRIU, if nobody else carries it.
+/// CRIU dumps shared memory that isn't in the page store.
 #[test]
 fn shared_memory_goes_along() {
     held_there_and_back(holding::SHARED);
@@ -237,7 +241,7 @@ fn shared_memory_is_copied_while_it_runs() {
     }
 }
 
-/// A guard page is installed, and another removed, between any two rounds.
+/// The workload installs one guard page and removes another between any two rounds.
 #[test]
 fn guard_pages_go_along() {
     if !holding::can_guard() {
@@ -256,20 +260,20 @@ fn guard_pages_go_along() {
 #[test]
 fn huge_pages_go_along() {
     let Some(_pages) = HugePages::reserve() else {
-        eprintln!("skipped: this machine has no huge pages to give");
+        eprintln!("skipped: failed to reserve huge pages");
         return;
     };
     held_there_and_back(holding::HUGE_PAGES);
 }
 
-/// More huge pages than the machine has otherwise, as long as this lives.
+/// Reserves additional huge pages on the host until dropped.
 struct HugePages {
     before: u64,
 }
 
 impl HugePages {
     const COUNT: &str = "/proc/sys/vm/nr_hugepages";
-    /// Twice what the workload maps.
+    /// Number of huge pages to add: twice what the workload maps.
     const MORE: u64 = 4;
 
     fn reserve() -> Option<Self> {
@@ -299,11 +303,11 @@ fn memory_that_has_no_place_is_refused_and_nothing_runs() {
     assert!(at_dump(&container) >= before);
     let mut wrong = Store::create(&env::temp_dir(), 1 << 20).expect("a store");
     wrong.write(1, 0x10_0000, &[1; 4096]).expect("store");
-    wrong.set_carried(1, [Span { start: 0x10_0000, end: 0x20_0000 }].into_iter().collect()).expect("few");
+    wrong.set_carried(1, [Span { start: 0x10_0000, end: 0x20_0000 }].into_iter().collect()).expect("within the range limit");
     let on_disk = at_dump(&container);
     let refused = restore(&mut container, wrong.seal().expect("seal"));
-    assert!(refused.unwrap_err().contains("nothing mapped"));
-    assert_eq!(at_dump(&container), on_disk, "nothing may have run");
+    assert!(refused.unwrap_err().contains("no suitable mapping"));
+    assert_eq!(at_dump(&container), on_disk, "the container must not have run");
     let (_, mut pager) = restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
     container.rounds.next();
     assert!(matches!(report(&mut pager), Report::Filled { .. }));

@@ -23,7 +23,8 @@ use container_checkpoint::{
 use fixture::{Container, chain, children, criu, freezers, kill_by_pid, locking, wait_for, workload};
 use nix::fcntl::{FcntlArg, fcntl};
 
-/// Not a test: this binary is also the program in the container, and an agent that will be killed.
+/// Not a test: the entry point when this binary runs as the container's workload, or as a mock agent that
+/// gets killed.
 #[test]
 fn workload() {
     workload::run_if_asked();
@@ -32,12 +33,13 @@ fn workload() {
     }
 }
 
-/// Dumps what it is told to, and holds for ever.
+/// Acts as an agent: runs the dump described in `DRAY_TEST_DUMP`, and keeps the dumped container frozen
+/// forever.
 fn agent() {
     let spec: DumpSpec = serde_json::from_str(&env::var("DRAY_TEST_DUMP").expect("a dump")).expect("a dump");
     let held = spec.logs.join("held");
     let mut hold = |_: &_| {
-        fs::write(&held, b"").expect("say so");
+        fs::write(&held, b"").expect("write the marker file");
         loop {
             thread::park();
         }
@@ -50,7 +52,7 @@ fn agent() {
     unreachable!("{result:?}");
 }
 
-/// Dumps, and does to the container what `fate` says.
+/// Dumps the container, and then keeps or kills it according to `fate`.
 fn dumped(container: &Container, fate: Fate) -> Outcome {
     let hooks = DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(Carried::new()), held: &mut |_| fate };
     let outcome = dump(&criu(), &container.dump_spec(), hooks);
@@ -65,12 +67,13 @@ fn dump_away(container: &mut Container) {
     container.wait_until_gone();
 }
 
-/// A small container for each kind of freezer this machine has.
+/// Starts a small container for each cgroup freezer version that the host has.
 fn one_of_each() -> impl Iterator<Item = Container> {
     freezers().into_iter().map(|top| Container::start_below(&top, 1))
 }
 
-/// Thaws, and asserts that it goes on: memory, connection and all.
+/// Asserts that the container is frozen, thaws it, and asserts that it resumes with its memory and connection
+/// intact.
 fn goes_on(container: &Container) {
     container.rounds.are_still();
     assert!(container.freezer().is_frozen().expect("a state"));
@@ -94,12 +97,13 @@ fn there_and_back(mut container: Container) {
         eprintln!("{restored:?}");
         assert!(container.rounds.next() >= at_dump);
         container.rounds.next();
-        assert!(children(id()).contains(&restored.init.cast_unsigned()), "the init is our child");
+        assert!(children(id()).contains(&restored.init.cast_unsigned()), "the restored init must be our child");
         sees_its_cgroup_as_root(restored.init);
     }
 }
 
-/// Seen from outside it is somewhere, seen from inside at the top.
+/// Asserts that the container's cgroup has its full path on the host, but appears as `/` in its cgroup
+/// namespace.
 fn sees_its_cgroup_as_root(init: i32) {
     let path = format!("/proc/{init}/cgroup");
     let namespace = format!("--cgroup=/proc/{init}/ns/cgroup");
@@ -109,7 +113,7 @@ fn sees_its_cgroup_as_root(init: i32) {
     assert!(inside.contains(":/\n") && !inside.contains("dray-checkpoint-"), "{inside}");
 }
 
-/// What the kernel says of the locks of each process, by descriptor: kind, access and range.
+/// Lists the file locks of each process from `/proc/PID/fdinfo`, with descriptor, type, access and range.
 fn locks(container: &Container) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for pid in container.freezer().pids().expect("pids") {
@@ -129,13 +133,13 @@ fn locks(container: &Container) -> BTreeSet<String> {
     found
 }
 
-/// Also those on files that are mapped, which CRIU alone loses.
+/// Includes locks on memory-mapped files, which CRIU loses on its own.
 #[test]
 fn file_locks_go_along() {
     let mut container = Container::holding("locks", &|_| {});
     let before = locks(&container);
     eprintln!("{before:#?}");
-    assert_eq!(before.len(), 9, "what the test is about");
+    assert_eq!(before.len(), 9, "the workload must hold all test locks");
     for _ in 0..2 {
         dump_away(&mut container);
         let mut held = BTreeSet::new();
@@ -147,7 +151,8 @@ fn file_locks_go_along() {
     }
 }
 
-/// CRIU's dump leaves out the lock that a child has taken through an inherited descriptor. Here somebody else has got it meanwhile.
+/// CRIU's dump omits a lock that a child took through an inherited descriptor. Here another process takes
+/// that lock before the restore.
 #[test]
 fn a_lock_that_is_lost_is_named_and_nothing_runs() {
     let mut container = Container::holding("locks", &|_| {});
@@ -161,7 +166,7 @@ fn a_lock_that_is_lost_is_named_and_nothing_runs() {
     let says = "held a POSIX write lock of the bytes from 200 to 209 on /tmp/posix (descriptor 0)";
     assert!(refused.contains(says), "{refused}");
     drop(file);
-    assert_eq!(container.rounds_on_disk(), at_dump, "nothing may have run");
+    assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
     container.restore(&mut |_| Ok(())).unwrap_or_else(|error| panic!("{error}"));
     container.rounds.next();
 }
@@ -179,14 +184,14 @@ fn a_container_that_is_kept_goes_on_when_thawed() {
 #[test]
 fn a_refusal_after_the_freeze_leaves_it_frozen() {
     let container = Container::start(1);
-    let mut refuse = || Err(Refused::because("no shield"));
+    let mut refuse = || Err(Refused::because("no ingress block"));
     let hooks = DumpHooks {
         ready: &mut || Ok(()),
         frozen: &mut refuse,
-        held: &mut |_| unreachable!("refused before"),
+        held: &mut |_| unreachable!("the frozen hook fails first"),
     };
     let error = dump(&criu(), &container.dump_spec(), hooks).unwrap_err();
-    assert!(chain(&error).contains("no shield"), "{}", chain(&error));
+    assert!(chain(&error).contains("no ingress block"), "{}", chain(&error));
     goes_on(&container);
 }
 
@@ -199,7 +204,7 @@ fn criu_dies_holding(container: Container) {
     let mut hold = |_: &_| {
         let criu = children(id());
         let killed = criu.into_iter().filter(|pid| is_criu(*pid)).map(kill_by_pid).count();
-        assert_eq!(killed, 1, "one CRIU holds it");
+        assert_eq!(killed, 1, "expected exactly one CRIU process");
         Fate::Keep
     };
     let hooks = DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(Carried::new()), held: &mut hold };
@@ -215,7 +220,7 @@ fn a_container_stays_frozen_when_the_agent_dies() {
 
 fn agent_dies_holding(container: Container) {
     let spec = container.dump_spec();
-    let mut agent = Command::new(env::current_exe().expect("myself"))
+    let mut agent = Command::new(env::current_exe().expect("the test binary's path"))
         .args(["workload", "--exact", "--nocapture"])
         .env(workload::ROLE, "agent")
         .env("DRAY_TEST_DUMP", serde_json::to_string(&spec).expect("text"))
@@ -223,10 +228,10 @@ fn agent_dies_holding(container: Container) {
         .expect("an agent");
     wait_for("the dump to be held", || spec.logs.join("held").exists());
     let held_by: Vec<u32> = children(agent.id()).into_iter().filter(|pid| is_criu(*pid)).collect();
-    assert_eq!(held_by.len(), 1, "one CRIU holds it");
+    assert_eq!(held_by.len(), 1, "expected exactly one CRIU process");
     kill_by_pid(agent.id());
-    assert_eq!(agent.wait().expect("its end").signal(), Some(9));
-    wait_for("CRIU to let go", || !held_by.iter().any(|pid| is_criu(*pid)));
+    assert_eq!(agent.wait().expect("the agent's exit status").signal(), Some(9));
+    wait_for("CRIU to exit", || !held_by.iter().any(|pid| is_criu(*pid)));
     goes_on(&container);
 }
 
@@ -239,12 +244,12 @@ fn a_refused_restore_leaves_nothing_and_can_be_repeated() {
         let mut init = None;
         let refused = container.restore(&mut |notification| {
             init = notification.pid.or(init);
-            if notification.event == stage { Err(Refused::because("the log says no")) } else { Ok(()) }
+            if notification.event == stage { Err(Refused::because("migration aborted")) } else { Ok(()) }
         });
-        assert!(refused.unwrap_err().contains("the log says no"));
+        assert!(refused.unwrap_err().contains("migration aborted"));
         container.init = init.unwrap();
         container.wait_until_gone();
-        assert_eq!(container.rounds_on_disk(), at_dump, "nothing may have run");
+        assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
     }
     container.restore(&mut |_| Ok(())).unwrap();
     container.rounds.next();
@@ -260,14 +265,14 @@ fn nothing_is_left_of_a_restore_whose_criu_dies() {
         if notification.event == Event::PostRestore {
             init = notification.pid.expect("a pid");
             let criu = children(id()).into_iter().filter(|pid| is_criu(*pid)).map(kill_by_pid);
-            assert_eq!(criu.count(), 1, "one CRIU holds it");
+            assert_eq!(criu.count(), 1, "expected exactly one CRIU process");
         }
         Ok(())
     });
     assert!(failed.unwrap_err().contains("without an answer"));
     container.init = init;
     container.wait_until_gone();
-    assert_eq!(container.rounds_on_disk(), at_dump, "nothing may have run");
+    assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
     container.restore(&mut |_| Ok(())).unwrap();
     container.rounds.next();
 }
@@ -329,7 +334,7 @@ fn a_restore_without_a_mount_says_which() {
     assert!(error.contains("/data"), "{error}");
 }
 
-/// All private anonymous memory of all processes.
+/// Returns the writable private anonymous memory of all processes in the container.
 fn everything(container: &Container) -> Carried {
     let pids = container.freezer().pids().expect("pids");
     pids.into_iter().map(|pid| (pid, anonymous(pid))).collect()
@@ -348,7 +353,7 @@ fn anonymous(pid: i32) -> Ranges {
     spans.collect()
 }
 
-/// Dumps it, leaves it as it was, and returns how long it stood still.
+/// Dumps the container without the `carried` ranges, keeps it frozen, and returns the duration of the dump.
 fn without_memory(container: &Container, carried: Carried) -> Duration {
     let (spec, withheld) = (container.dump_spec(), !carried.is_empty());
     let hooks =
@@ -359,7 +364,7 @@ fn without_memory(container: &Container, carried: Carried) -> Duration {
     phases.dump
 }
 
-/// The images whose names begin like that.
+/// Reads the CRIU images whose file names start with `begin`.
 fn images(container: &Container, begin: &str) -> BTreeMap<OsString, Vec<u8>> {
     let entries = fs::read_dir(container.images()).expect("images").flatten();
     let wanted = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(begin));
@@ -376,37 +381,37 @@ fn images_have_no_memory_that_is_carried() {
             let withheld = !carried.is_empty();
             let time = without_memory(&container, carried);
             let bytes: usize = images(&container, "pages-").values().map(Vec::len).sum();
-            eprintln!("{mib} MiB, withheld {withheld}: {time:?}, {bytes} bytes");
+            eprintln!("{mib} MiB, memory excluded {withheld}: {time:?}, {bytes} bytes");
             assert_eq!(withheld, bytes < 1 << 20);
             mappings.push(images(&container, "mm-"));
             container.freezer().thaw().expect("thaw");
             let round = container.rounds.next();
             assert!(container.rounds.next() > round);
         }
-        // The mappings and their flags are what they are without us.
+        // Excluding memory must not change the dumped mappings or their flags.
         assert!(mappings[0].len() == 2 && mappings.windows(2).all(|pair| pair[0] == pair[1]));
     }
 }
 
-/// CRIU finds that it can't write, and never comes to where the memory is withheld.
+/// CRIU fails to write its images before it reaches the point where memory is excluded from the dump.
 #[test]
 fn a_dump_that_fails_before_memory_is_withheld_leaves_nothing() {
     let container = Container::start(1);
     let spec = container.dump_spec();
     let mut carry = || {
         fs::remove_dir_all(&spec.images).expect("remove");
-        fs::create_dir(&spec.images).expect("make another");
+        fs::create_dir(&spec.images).expect("recreate the images directory");
         Ok(everything(&container))
     };
     let hooks =
-        DumpHooks { ready: &mut || Ok(()), frozen: &mut carry, held: &mut |_| unreachable!("it fails") };
-    let error = dump(&criu(), &spec, hooks).expect_err("it can't be dumped");
+        DumpHooks { ready: &mut || Ok(()), frozen: &mut carry, held: &mut |_| unreachable!("the dump fails first") };
+    let error = dump(&criu(), &spec, hooks).expect_err("the dump must fail");
     assert!(matches!(error, DumpError::Criu { cause: SessionError::Failed { .. }, .. }), "{error:?}");
     assert!(!children(id()).into_iter().any(is_criu));
     goes_on(&container);
 }
 
-/// CRIU names itself after what it does.
+/// Whether `pid` is a CRIU dump or restore, judging by the process title that CRIU sets.
 fn is_criu(pid: u32) -> bool {
     let title = fs::read_to_string(format!("/proc/{pid}/cmdline"));
     title.is_ok_and(|title| title.contains("dump --rpc") || title.contains("restore --rpc"))

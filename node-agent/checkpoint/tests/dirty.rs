@@ -1,4 +1,5 @@
-//! Memory that is followed while it changes, and compared with what it should be. Needs root and a cgroup freezer.
+//! Tracks the dirty pages of running processes, and checks the resulting copy against their actual memory.
+//! Needs root and a cgroup freezer.
 #![expect(unreachable_pub, reason = "the modules are shared by several test binaries")]
 
 mod blocked;
@@ -19,7 +20,7 @@ use container_checkpoint::dirty::{PageBatch, ProcessScan, Scan};
 use container_checkpoint::{Engine, PAGE_BYTES, Ranges, Span, Tracker, read_pages};
 use program::{Cgroup, Program, role, say};
 
-/// Not a test: this binary is also the program whose memory is followed.
+/// Not a test: the entry point when this binary runs as the tracked process.
 #[test]
 fn program() {
     match role().as_deref() {
@@ -35,7 +36,7 @@ fn program() {
     }
 }
 
-/// What a target would have.
+/// A simulated migration target that holds the pages sent so far.
 #[derive(Default)]
 struct Target {
     processes: BTreeMap<u32, BTreeMap<u64, Vec<u8>>>,
@@ -81,7 +82,7 @@ impl Target {
         }
     }
 
-    /// Everything that is carried is as it should be, page by page.
+    /// Asserts that the target's copy of every tracked mapping matches the process's memory, page by page.
     fn is_right(&self, scan: &Scan) {
         let alive: Vec<u32> = scan.processes.iter().map(|found| found.process).collect();
         assert!(
@@ -105,7 +106,7 @@ impl Target {
     }
 }
 
-/// The files that a process has mapped, by the addresses, and where in the file each mapping begins.
+/// Returns the address range, file and file offset of each file mapping in a process.
 fn mapped_files(pid: i32) -> Vec<(Span, File, u64)> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).expect("mappings");
     let mapped = |line: &str| {
@@ -118,7 +119,7 @@ fn mapped_files(pid: i32) -> Vec<(Span, File, u64)> {
     maps.lines().filter_map(mapped).collect()
 }
 
-/// What a page has that the process has never written to: zeros, or what is in the file.
+/// Returns the content of a page that the process has never written: zeros, or the mapped file's data.
 fn untouched(at: u64, mapped: &[(Span, File, u64)]) -> Vec<u8> {
     let mut page = vec![0; 4096];
     if let Some((span, file, offset)) = mapped.iter().find(|(span, ..)| (span.start..span.end).contains(&at))
@@ -137,7 +138,7 @@ fn is_equal(memory: &File, span: Span, pages: &BTreeMap<u64, Vec<u8>>, mapped: &
             let have = pages.get(&at).cloned().unwrap_or_else(|| untouched(at, mapped));
             assert!(have == page, "page {at:#x}");
         } else {
-            assert!(!pages.contains_key(&at), "there is a guard page at {at:#x}");
+            assert!(!pages.contains_key(&at), "the target has content for the guard page at {at:#x}");
         }
     }
 }
@@ -147,7 +148,7 @@ fn forget(pages: &mut BTreeMap<u64, Vec<u8>>, span: Span) {
     gone.iter().for_each(|at| drop(pages.remove(at)));
 }
 
-/// Pages, counted from the beginning of the mapping.
+/// Returns the indices of the pages in `of` within the 64-page mapping at `start`.
 fn pages(of: &Ranges, start: u64) -> Vec<u64> {
     let within = of.within(Span { start, end: start + 64 * PAGE_BYTES });
     within.flat_map(|span| (span.start..span.end).step_by(4096)).map(|at| (at - start) / PAGE_BYTES).collect()
@@ -175,7 +176,7 @@ fn only_what_was_written_is_reported_as_written() {
         ("drop 5", None, 32),
         ("drop 5", None, 32),
         ("write 5", Some(5), 33),
-        // What has gone is zero when it is read again, which nobody wrote.
+        // A discarded page reads as zeros again, which doesn't make it dirty.
         ("drop 6", None, 32),
         ("read 6", None, 32),
     ] {
@@ -193,7 +194,7 @@ fn only_what_was_written_is_reported_as_written() {
     program.hears("done");
 }
 
-/// Whole page tables, as the kernel moves them where it can; to where other pages have been before.
+/// `mremap` moves whole page tables where it can. Here the destination previously held other pages.
 #[test]
 fn pages_that_were_moved_are_reported_as_written() {
     let mut program = Program::start("move");
@@ -222,7 +223,7 @@ fn memory_that_a_device_writes_to_is_what_it_was_when_it_froze() {
     follow(Engine::detect(), 40, "direct");
 }
 
-/// Whoever has written to it: most have ended since, or never had it mapped.
+/// Most of the processes that wrote to the shared memory have exited by the freeze, or never mapped it.
 #[test]
 fn shared_memory_is_what_it_was_when_it_froze() {
     follow(Engine::detect(), 40, "share");
@@ -239,16 +240,16 @@ fn holes_in_shared_memory_cost_nothing() {
     let before = peak_kib().expect("a peak");
     let scan = tracker.scan().expect("scan");
     Target::default().apply(&scan, &mut tracker, false);
-    assert!(scan.processes[0].mappings.bytes() > 1 << 40, "the segment is carried");
+    assert!(scan.processes[0].mappings.bytes() > 1 << 40, "the sparse segment must be tracked");
     let grown_kib = peak_kib().expect("a peak") - before;
     assert!(grown_kib < 10 << 10, "{grown_kib} KiB");
 }
 
-/// A device may write to a page long after the kernel has taken note of it.
+/// With direct I/O, a device may write to a page long after the kernel marked it dirty.
 #[test]
 fn what_was_read_past_the_page_cache_is_reported_for_a_while() {
     const WHILE: Duration = Duration::from_secs(2);
-    /// What is read; the program's stack may be written to as well, by being stopped.
+    /// Size of the read. Smaller writes don't count, because stopping the process may dirty its stack.
     const READ_BYTES: u64 = 32 * 4096;
     let mut program = Program::start("direct-once");
     let cgroup = Cgroup::make();
@@ -260,19 +261,20 @@ fn what_was_read_past_the_page_cache_is_reported_for_a_while() {
         (found.written.bytes() >= READ_BYTES, began.elapsed())
     };
     let (_, first) = scan();
-    assert!(first >= WHILE, "reads under way are waited for");
+    assert!(first >= WHILE, "the first scan must wait for in-flight reads");
     program.tell("read");
     let written = Instant::now();
     while !scan().0 {}
     let mut last = Instant::now();
     while scan().0 {
         last = Instant::now();
-        assert!(written.elapsed() < 10 * WHILE, "it is reported for ever");
+        assert!(written.elapsed() < 10 * WHILE, "the pages are never reported as clean");
     }
     assert!(last - written >= WHILE, "{:?}", last - written);
 }
 
-/// Whether or not this kernel keeps the bits: all threads are stopped, and go on.
+/// A soft-dirty scan stops all threads and must resume them, whether or not the kernel supports soft-dirty
+/// bits.
 #[test]
 fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
     let program = Program::start("mutate");
@@ -286,17 +288,17 @@ fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
     let tasks = || std::fs::read_dir(format!("/proc/{}/task", program.pid())).expect("tasks").flatten();
     let ran = |path: &std::path::Path| std::fs::read_to_string(path.join("schedstat")).unwrap_or_default();
     let mut before = Vec::new();
-    // On a busy machine a thread may have to wait for a processor. One that is still stopped never runs.
+    // On a busy host a thread may wait a while for a CPU, but a thread that is still stopped never runs.
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
-        // The program executes itself now and then, and has fewer threads until it has started again.
+        // The process occasionally re-executes itself, and has fewer threads until it has restarted.
         if before.len() < 4 {
             before = tasks().map(|task| (ran(&task.path()), task.path())).collect();
-            // A thread that exits between the listing and the reading would look stopped for ever.
+            // A thread that exits between listing and reading would appear stopped forever.
             before.retain(|(ran, _)| !ran.is_empty());
         }
         thread::sleep(Duration::from_millis(50));
-        // All but the test harness's own, which waits.
+        // All threads must run, except the test harness's main thread, which is blocked.
         let still = before.iter().filter(|(before, task)| ran(task) == *before).count();
         if still <= 1 && before.len() >= 4 {
             break;
@@ -305,7 +307,7 @@ fn a_scan_for_soft_dirty_bits_lets_all_threads_go_on() {
     }
 }
 
-/// All other threads stand still for as long as it is waited for.
+/// The wait must be short, because all other threads stay stopped during it.
 #[test]
 fn a_thread_that_does_not_stop_is_waited_for_only_for_a_moment() {
     let program = Program::start("blocked");
@@ -328,7 +330,8 @@ fn without_an_engine_everything_is_written() {
     follow(Engine::None, 10, "mutate");
 }
 
-/// A program that does all kinds of things, looked at while it runs, and compared whenever it is frozen.
+/// Scans a process running `role` for several rounds, and compares the target's copy with its memory at every
+/// freeze.
 fn follow(engine: Engine, rounds: u32, role: &str) {
     let program = Program::start(role);
     let cgroup = Cgroup::make();
@@ -342,8 +345,8 @@ fn follow(engine: Engine, rounds: u32, role: &str) {
             cgroup.freeze();
         }
         if round % 3 == 0 {
-            // As if the freeze had come at a bad moment, and nothing had come of it.
-            tracker.look().expect("a look");
+            // Simulate an abandoned freeze attempt, whose scan is never completed.
+            tracker.look().expect("partial scan");
         }
         let scan = tracker.scan().expect("scan");
         target.apply(&scan, &mut tracker, frozen);
@@ -355,8 +358,8 @@ fn follow(engine: Engine, rounds: u32, role: &str) {
         }
         thread::sleep(Duration::from_millis(3));
     }
-    eprintln!("{} pages sent, {last} processes at last", target.sent);
+    eprintln!("{} pages sent, {last} processes at the last freeze", target.sent);
     let state =
-        procfs::process::Process::new(program.pid()).and_then(|process| process.stat()).expect("its state");
-    assert!(state.state != 'Z' || state.num_threads > 1, "the program has died, so nothing was compared");
+        procfs::process::Process::new(program.pid()).and_then(|process| process.stat()).expect("process state");
+    assert!(state.state != 'Z' || state.num_threads > 1, "the tracked process died, so nothing was compared");
 }

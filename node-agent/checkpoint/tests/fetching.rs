@@ -1,6 +1,6 @@
-//! Real processes whose memory is taken away, and of which half comes only when the pager asks for it: late, piece by piece,
-//! through lines that break, or never.
-#![expect(unsafe_code, reason = "memory is mapped, moved and protected by hand")]
+//! Post-copy tests with real processes. Their memory is removed, and half of it arrives only on the pager's
+//! request: late, in pieces, over connections that break, or never.
+#![expect(unsafe_code, reason = "the test subject calls mmap, mremap and mprotect directly")]
 
 mod memory;
 mod robbed;
@@ -19,7 +19,7 @@ use container_checkpoint::{PAGE_BYTES, Ranges, Span, Store};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, setsockopt, socketpair, sockopt};
 use robbed::{Victim, have_descriptors, next, wait_for};
 
-/// Not a test: this binary is also the victim.
+/// Not a test: the entry point when this binary runs as the test subject.
 #[test]
 fn victim() {
     if let Ok(scenario) = env::var(victim::SCENARIO) {
@@ -27,21 +27,22 @@ fn victim() {
     }
 }
 
-/// What the source still has, by process and page.
+/// The pages that remain on the source, by PID and address.
 type Source = BTreeMap<u32, BTreeMap<u64, Vec<u8>>>;
 
-/// A victim without memory, the store of one half, and the other half.
+/// Starts a test subject and removes its memory. Returns it with a page store holding half of the pages, and
+/// the other half.
 fn halved(scenario: &str) -> (Victim, Store, Source) {
     let victim = Victim::start(scenario);
     let contents = |pid: &i32| (pid.cast_unsigned(), memory::contents(*pid));
     let mut source: Source = victim.pids.iter().map(contents).collect();
     let mut store = victim.rob();
     for (process, pages) in &mut source {
-        // Every other run of seven pages.
+        // Keep alternating runs of seven pages on the source.
         pages.retain(|page, _| page / PAGE_BYTES / 7 % 2 == 1);
         let missing: Ranges =
             pages.keys().map(|page| Span { start: *page, end: page + PAGE_BYTES }).collect();
-        store.miss(*process, &missing).expect("miss");
+        store.miss(*process, &missing).expect("mark pages as missing");
     }
     (victim, store, source)
 }
@@ -53,13 +54,13 @@ fn connect(pager: &Pager) -> Line {
 fn connect_by(pager: &Pager, prepare: impl FnOnce(&OwnedFd)) -> Line {
     let flags = SockFlag::SOCK_CLOEXEC;
     let (theirs, ours): (OwnedFd, OwnedFd) =
-        socketpair(AddressFamily::Unix, SockType::SeqPacket, None, flags).expect("a line");
+        socketpair(AddressFamily::Unix, SockType::SeqPacket, None, flags).expect("socketpair");
     prepare(&theirs);
     pager.connect(theirs).expect("connect");
     Line::new(ours)
 }
 
-/// Brings what is wanted, so often; says how often somebody waited for it.
+/// Serves up to `times` page requests on a new thread, which returns the number of urgent requests.
 fn bring(line: Line, source: Source, times: usize) -> JoinHandle<usize> {
     thread::spawn(move || {
         let mut urgent = 0;
@@ -82,7 +83,7 @@ fn answer(line: &Line, source: &Source, Want { process, pages, .. }: Want) {
             Supply::Pages { process, address, bytes }
         };
         patiently(|| match line.supply(supply) {
-            // A pager that needs nothing more, or has another line, hangs up.
+            // The pager disconnects when it has all pages or gets a new connection.
             Err(cause)
                 if matches!(cause.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) =>
             {
@@ -94,31 +95,32 @@ fn answer(line: &Line, source: &Source, Want { process, pages, .. }: Want) {
 }
 
 fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> T {
-    wait_for("the line", || match attempt() {
+    wait_for("the pager connection", || match attempt() {
         Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => None,
-        done => Some(done.expect("a line that works")),
+        done => Some(done.expect("a working connection")),
     })
 }
 
-/// A pager that has what can't wait, after a line that broke.
+/// Starts a pager, breaks its first connection after one request, and waits until it is ready on a second
+/// one.
 fn attached(victim: &Victim, store: Store, source: &Source) -> (Pager, JoinHandle<usize>) {
     let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
-    bring(connect(&pager), source.clone(), 1).join().expect("bring");
+    bring(connect(&pager), source.clone(), 1).join().expect("page server thread");
     let bringing = bring(connect(&pager), source.clone(), usize::MAX);
     assert_eq!(next(&mut pager), Report::Ready);
     (pager, bringing)
 }
 
-/// Lets a victim go on, and has another agent take over what the first has begun.
+/// Runs a scenario to completion, with a second agent connection replacing the first one midway.
 fn fetched(scenario: &str) {
     let (mut victim, store, source) = halved(scenario);
     let (mut pager, first) = attached(&victim, store, &source);
     victim.go();
     let second = bring(connect(&pager), source, usize::MAX);
     victim.ends_well();
-    let Report::Filled { pages, .. } = next(&mut pager) else { panic!("it has all") };
-    let urgent = first.join().expect("bring") + second.join().expect("bring");
-    eprintln!("{scenario}: {pages} pages, {urgent} wants in which somebody waited");
+    let Report::Filled { pages, .. } = next(&mut pager) else { panic!("the pager did not fill all pages") };
+    let urgent = first.join().expect("page server thread") + second.join().expect("page server thread");
+    eprintln!("{scenario}: {pages} pages, {urgent} urgent requests");
 }
 
 #[test]
@@ -151,7 +153,7 @@ fn several_processes() {
     fetched("processes");
 }
 
-/// Of what many threads ask for at once only a few messages fit.
+/// Many threads fault at once, but the socket buffer holds only a few requests.
 #[test]
 fn a_line_that_is_full_is_no_broken_line() {
     let (mut victim, store, source) = halved("threads");
@@ -161,11 +163,12 @@ fn a_line_that_is_full_is_no_broken_line() {
     let second = bring(narrow, source, usize::MAX);
     victim.ends_well();
     assert!(matches!(next(&mut pager), Report::Filled { .. }));
-    let urgent = first.join().expect("bring") + second.join().expect("bring");
-    assert!(urgent > 0, "nobody waited");
+    let urgent = first.join().expect("page server thread") + second.join().expect("page server thread");
+    assert!(urgent > 0, "expected at least one urgent request");
 }
 
-/// None of them gets all of its memory, so that each would keep its descriptor.
+/// No child is ever completely filled, so each would keep its userfaultfd open unless the pager detects its
+/// exit.
 #[test]
 fn a_process_whose_many_children_end_at_once() {
     let (mut victim, store, source) = halved("ended");
@@ -183,7 +186,7 @@ fn a_process_whose_many_children_end_at_once() {
     victim.go();
     victim.ends_well();
     assert!(matches!(next(&mut pager), Report::Filled { .. }));
-    bringing.join().expect("bring");
+    bringing.join().expect("page server thread");
 }
 
 #[test]
@@ -192,7 +195,7 @@ fn who_needs_what_nobody_brings_waits() {
     let (mut pager, _bringing) = attached(&victim, store, &source);
     let line = connect(&pager);
     victim.go();
-    wait_for("somebody who waits", || line.wanted().ok().flatten().filter(|want| want.urgent));
+    wait_for("an urgent request", || line.wanted().ok().flatten().filter(|want| want.urgent));
     assert_eq!((victim.child.try_wait().expect("wait"), pager.report()), (None, None));
 }
 
@@ -203,10 +206,10 @@ fn memory_that_is_lost_is_never_zeros() {
     let line = connect(&pager);
     victim.go();
     patiently(|| line.supply(Supply::Lost { reason: "node-1 is lost" }));
-    let Report::Failed { message } = next(&mut pager) else { panic!("it can't have filled all") };
-    assert_eq!(message, "its memory is lost: node-1 is lost");
+    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
+    assert_eq!(message, "the container's memory is lost: node-1 is lost");
     thread::sleep(Duration::from_millis(200));
-    assert_eq!(victim.child.try_wait().expect("wait"), None, "it waits for what nobody brings");
+    assert_eq!(victim.child.try_wait().expect("wait"), None, "the process must stay blocked on the lost pages");
 }
 
 #[test]
@@ -220,8 +223,8 @@ fn a_pager_does_not_outlive_those_who_wait() {
     assert!(matches!(next(&mut pager), Report::Filled { .. }));
 }
 
-/// Lets a victim run that lacks every other page of its large mapping, which nobody brings. Returns the pager's last report, and
-/// the most memory that the pager has used, in MiB.
+/// Runs a scenario in which every other page of a large mapping is missing and never arrives. Returns the
+/// pager's final report and its peak RSS in MiB.
 fn with_scattered_pages(scenario: &str) -> (Report, i64) {
     use nix::sys::resource::{UsageWho, getrusage};
     let mut victim = Victim::start(scenario);
@@ -230,9 +233,9 @@ fn with_scattered_pages(scenario: &str) -> (Report, i64) {
         procfs::process::Process::new(victim.pids[0]).and_then(|process| process.maps()).expect("maps");
     let is_large = |(start, end): &(u64, u64)| end - start >= victim::UNTOUCHED_BYTES as u64;
     let (start, end) = maps.iter().map(|map| map.address).find(is_large).expect("a large mapping");
-    // The kernel may have joined the mapping with its neighbours.
+    // The kernel may have merged the mapping with its neighbors.
     let pages = (start + (8 << 20)..end - (8 << 20)).step_by(2 * 4096).map(|page| Span::new(page, page + 1));
-    store.miss(victim.pids[0].cast_unsigned(), &pages.collect()).expect("miss");
+    store.miss(victim.pids[0].cast_unsigned(), &pages.collect()).expect("mark pages as missing");
     let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
     assert_eq!(next(&mut pager), Report::Ready);
     victim.go();
@@ -244,7 +247,7 @@ fn with_scattered_pages(scenario: &str) -> (Report, i64) {
 #[test]
 fn forks_share_the_list_of_missing_pages() {
     let (report, peak_mib) = with_scattered_pages("idle children");
-    eprintln!("the pager has used {peak_mib} MiB");
+    eprintln!("the pager's peak RSS was {peak_mib} MiB");
     assert!(matches!(report, Report::Filled { .. }) && (1..64).contains(&peak_mib), "{report:?}");
 }
 

@@ -1,4 +1,5 @@
-//! Trees go through a stream and come out the same. Needs root, for owners, device nodes and `trusted.*` attributes.
+//! Round-trip tests of directory tree transfer. Needs root, for ownership, device nodes and `trusted.*`
+//! attributes.
 
 #![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -33,7 +34,7 @@ fn send_all(tree: &Path, out: impl Write) -> Result<Summary, SendError> {
     Source::open(tree).unwrap().send(out, State::Frozen, &[])
 }
 
-/// Sends a tree in one round, and asserts that nothing is different.
+/// Transfers a tree in one round, and asserts that the copy is identical.
 fn through(tree: &Path) -> (TempDir, Summary) {
     let mut stream = Vec::new();
     let sent = send_all(tree, &mut stream).unwrap();
@@ -44,7 +45,7 @@ fn through(tree: &Path) -> (TempDir, Summary) {
     assert_same(copy.path(), tree);
     let mut again = Vec::new();
     send_all(copy.path(), &mut again).unwrap();
-    assert!(again == stream, "equal trees make equal streams");
+    assert!(again == stream, "equal trees must produce equal streams");
     (copy, sent)
 }
 
@@ -115,7 +116,7 @@ fn holes_stay_holes() {
     assert!(used < 1 << 20, "{used}");
 }
 
-/// A tmpfs on a directory that is made for it.
+/// A tmpfs mounted on a new directory, and unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
@@ -141,7 +142,8 @@ fn another_file_system_in_the_tree_is_refused() {
     assert!(matches!(error, Err(SendError::OtherFileSystem { path }) if path == Path::new("mounted")));
 }
 
-/// A container chooses its root, and what is in it; the machine's files must not come with it.
+/// A container controls its root and the symlinks in it, but must not be able to redirect the transfer to
+/// host files.
 #[test]
 fn a_containers_tmpfs_is_found_only_where_it_is_mounted() {
     let home = TempDir::new().unwrap();
@@ -165,7 +167,7 @@ fn a_containers_tmpfs_is_found_only_where_it_is_mounted() {
     }
 }
 
-/// Three of them are more than a number can say.
+/// The total size of three such files overflows a `u64`.
 #[test]
 fn holes_can_be_of_any_length() {
     let tree = TempDir::new().unwrap();
@@ -179,7 +181,7 @@ fn holes_can_be_of_any_length() {
     assert_eq!((sent.entries, sent.data_bytes, source.reading().bytes), (4, 0, u64::MAX));
 }
 
-/// Empty files cost a container next to nothing; their paths would cost us 4 KiB each.
+/// Empty files cost a container almost nothing, but each path would cost the agent 4 KiB of memory.
 #[test]
 fn paths_that_would_fill_the_memory_are_refused() {
     let tree = TempDir::new().unwrap();
@@ -220,11 +222,11 @@ fn a_failing_stream_is_an_error() {
     assert!(send_all(tree.path(), [0; 1000].as_mut_slice()).is_err());
 }
 
-/// A small random file tree: a path of directories, and what is at its end.
+/// A random file or directory in a generated tree. Each byte of `path` names one path component.
 #[derive(Debug, Clone)]
 struct Leaf {
     path: Vec<u8>,
-    /// A file of this length, else a directory.
+    /// The size of a regular file, or `None` for a directory.
     length: Option<usize>,
     mode: u32,
     owner: u32,

@@ -1,5 +1,5 @@
-//! What rounds cost: processor time, which other work on the machine doesn't change much. Prints what it found: run
-//! with `--run-ignored all --no-capture`.
+//! Benchmarks the CPU time of file transfer rounds, which is largely independent of other load on the host.
+//! Run with `--run-ignored all --no-capture` to see the results.
 
 #![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -13,7 +13,7 @@ use container_checkpoint::files::{Source, State, Summary, Target, sync};
 use nix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
-/// How long this thread has run.
+/// Returns the CPU time used by this thread.
 fn now() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap().into()
 }
@@ -31,7 +31,7 @@ impl Pair {
         Self { source, target, copy }
     }
 
-    /// A round of both sides, one after the other, through memory.
+    /// Sends one round into a memory buffer, applies it, and prints the CPU time of each step.
     fn round(&mut self, name: &str, state: State) -> Summary {
         let mut stream = Vec::new();
         let began = now();
@@ -53,14 +53,14 @@ impl Pair {
     fn sync(&self) {
         let began = std::time::Instant::now();
         sync(self.copy.path()).unwrap();
-        println!("{:24} {:.1?} by the clock", "sync", began.elapsed());
+        println!("{:24} {:.1?} wall time", "sync", began.elapsed());
     }
 }
 
 fn filled(path: &Path, files: usize, bytes: usize) {
     let mut data = vec![0x5a; bytes];
     for number in 0..files {
-        // No two blocks are equal.
+        // Make every block unique.
         for (at, page) in data.chunks_exact_mut(4096).enumerate() {
             page[..16].copy_from_slice(&[at.to_le_bytes(), number.to_le_bytes()].concat());
         }
@@ -68,7 +68,7 @@ fn filled(path: &Path, files: usize, bytes: usize) {
         fs::create_dir_all(&directory).unwrap();
         fs::write(directory.join(format!("{number:06}")), &data).unwrap();
     }
-    // Until nothing is young enough to be looked at twice.
+    // Wait until the timestamps have settled, so that no file is reread for being recently changed.
     thread::sleep(Duration::from_millis(2100));
 }
 
@@ -97,19 +97,19 @@ fn measure(files: usize, bytes: usize, changed: &[usize]) {
 }
 
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn a_database_of_many_files() {
     measure(1000, 500_000, &[7, 500, 999]);
 }
 
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn a_database_in_one_file() {
     measure(1, 1 << 30, &[0]);
 }
 
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn many_small_files() {
     measure(100_000, 100, &[]);
 }

@@ -1,5 +1,5 @@
-//! Files of an overlay that a process has mapped shared, as a container has them: what it writes there shows in no
-//! times, and arrives all the same. Needs root.
+//! Checks that writes through `MAP_SHARED` mappings of overlayfs files are transferred, although they don't
+//! update timestamps. Needs root.
 
 #![expect(unreachable_pub, reason = "the modules of tests are shared")]
 #![expect(dead_code, reason = "this binary doesn't use all of them")]
@@ -21,10 +21,10 @@ use program::{Program, role, say};
 mod mapping;
 mod program;
 
-/// Longer than a change makes a file suspicious.
+/// Longer than the period in which a recently changed file is always reread.
 const SETTLED: Duration = Duration::from_millis(2100);
 
-/// Not a test: this binary is also the process that maps files.
+/// Not a test: the entry point when this binary runs as the process that maps files.
 #[test]
 fn program() {
     if role().as_deref() == Some("map") {
@@ -32,12 +32,12 @@ fn program() {
     }
 }
 
-/// Writes to its mappings when told to.
+/// Maps two files, and writes to both mappings for each line on stdin.
 fn map() {
     fs::hard_link("/data/lower", "/data/link").unwrap();
     fs::write("/data/upper", vec![1; 50_000]).unwrap();
     let mut mappings = ["/data/lower", "/data/upper"].map(|path| Mapping::new(Path::new(path)).unwrap());
-    // Its content is still there, under its other name.
+    // The file remains reachable through its hard link.
     fs::remove_file("/data/lower").unwrap();
     let mut poke = |value| mappings.iter_mut().for_each(|mapping| mapping.poke(20_000, value));
     poke(1);
@@ -48,7 +48,7 @@ fn map() {
     }
 }
 
-/// An overlay in which this binary can run.
+/// An overlayfs mount that contains this binary, so that it can run chrooted there.
 struct Overlay {
     home: TempDir,
 }
@@ -84,7 +84,8 @@ impl Drop for Overlay {
     }
 }
 
-/// Sends the overlay's upper directory while a process writes to its mappings; says whether all came.
+/// Transfers the overlay's upper directory while a process writes to its mappings, and returns whether the
+/// copy is complete. `known` selects whether the sender is given the process's PID.
 fn arrives(known: bool) -> bool {
     let overlay = Overlay::new();
     let merged = overlay.at("merged");
@@ -116,6 +117,7 @@ fn what_is_written_through_a_mapping_arrives() {
 
 #[test]
 fn without_knowing_the_processes_it_would_not() {
-    // Unless somebody syncs the disk just then: the next write faults after that.
+    // Try several times: if the disk is synced at that moment, the next write faults and updates the
+    // timestamps.
     assert!((0..5).any(|_| !arrives(false)));
 }

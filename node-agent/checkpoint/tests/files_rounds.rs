@@ -1,4 +1,4 @@
-//! A tree that changes at random comes out the same after its frozen round. Needs root.
+//! Checks that a randomly changing tree is identical on the target after the frozen round. Needs root.
 
 #![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -26,7 +26,7 @@ fn tasks() -> [i32; 1] {
     [i32::try_from(std::process::id()).unwrap()]
 }
 
-/// A source and its target, side by side.
+/// A sender and its receiver in one process.
 struct Pair {
     source: Source,
     target: Target,
@@ -35,7 +35,7 @@ struct Pair {
 
 impl Pair {
     fn of(tree: &Path) -> Self {
-        // Beside it: attributes and holes differ between file systems.
+        // Use the same file system, because support for attributes and holes differs.
         let copy = TempDir::new_in(tree.parent().unwrap()).unwrap();
         Self { source: Source::open(tree).unwrap(), target: Target::open(copy.path()).unwrap(), copy }
     }
@@ -46,7 +46,7 @@ impl Pair {
         self.arrive(&stream, sent)
     }
 
-    /// A live round that is asked `steps` times whether to go on before it hears no.
+    /// Runs a live round that runs out of time after `steps` checks.
     fn round_of(&mut self, steps: u32) -> Summary {
         let mut stream = Vec::new();
         let asked = Cell::new(0);
@@ -65,7 +65,7 @@ impl Pair {
         let sent = self.round(State::Frozen);
         assert_same(self.copy.path(), tree);
         let again = self.round(State::Frozen);
-        assert_eq!((again.entries, again.data_bytes), (0, 0), "nothing is left after a frozen round");
+        assert_eq!((again.entries, again.data_bytes), (0, 0), "nothing must be left to send after a frozen round");
         sent
     }
 }
@@ -103,7 +103,7 @@ fn cut_rounds(home: &str, seed: u64, rounds: &[(u16, u32)]) {
     pair.finish(tree.path());
 }
 
-/// Says stop when dropped, so also when a round has failed.
+/// Sets the stop flag on drop, so that the mutator thread also exits if a round panics.
 struct Stopping<'a>(&'a AtomicBool);
 
 impl Drop for Stopping<'_> {
@@ -122,7 +122,7 @@ fn during_rounds(home: &str, seed: u64) {
             while !stop.load(Ordering::Relaxed) {
                 mutator.change();
             }
-            // Still mapped when the tree is frozen.
+            // Return the mutator, so that its files are still mapped during the frozen round.
             mutator
         });
         let stopping = Stopping(&stop);
@@ -187,13 +187,13 @@ fn what_was_shorter_in_a_cut_round_comes_back_whole() {
     let mut pair = Pair::of(tree.path());
     pair.round(State::Live);
     fs::write(&file, [1; 8192]).unwrap();
-    // The root, and the file without its content.
+    // Send the root and the file's entry, but none of its content.
     pair.round_of(2);
     fs::write(&file, [1; 12_288]).unwrap();
     pair.finish(tree.path());
 }
 
-/// Room that was allocated is a hole until reading ahead has cached it (`lseek` of ext4).
+/// On ext4, `lseek` reports preallocated space as a hole until readahead has cached it.
 #[test]
 fn reading_ahead_makes_no_difference() {
     let tree = TempDir::new_in("/var/tmp").unwrap();
@@ -228,7 +228,7 @@ fn a_second_frozen_round_brings_what_has_come_since() {
     fs::write(tree.path().join("open"), b"content").unwrap();
     let mut pair = Pair::of(tree.path());
     pair.round(State::Frozen);
-    // What CRIU does for a deleted file that is open and has another name.
+    // CRIU creates such a link for an open, deleted file that has another hard link.
     fs::hard_link(tree.path().join("open"), tree.path().join("link_remap.1")).unwrap();
     assert_eq!(pair.finish(tree.path()).data_bytes, 0);
 }
@@ -244,7 +244,7 @@ fn a_large_file_can_be_cut_and_the_rest_is_pending() {
     let cut = pair.round_of(6);
     assert_eq!((cut.data_bytes, cut.skipped), (1 << 20, 1));
     assert_eq!(pair.source.pending().unwrap().send_bytes, (3 << 20) + 1);
-    assert_eq!(pair.source.reading().bytes, 0, "what was cut says nothing");
+    assert_eq!(pair.source.reading().bytes, 0, "partly read files must not count in the read statistics");
     let rest = pair.round(State::Live);
     assert_eq!(rest.data_bytes, (3 << 20) + 1);
     assert_eq!(pair.source.reading().bytes, (4 << 20) + 1);
@@ -271,7 +271,7 @@ fn what_is_pending_is_told_beforehand() {
     }
 }
 
-/// What is written over and over takes no more room.
+/// Overwriting a file repeatedly doesn't count against the size limit.
 #[test]
 fn no_more_is_taken_than_there_may_be() {
     let tree = TempDir::new().unwrap();

@@ -1,4 +1,4 @@
-//! Real calls in real processes. Needs root, `bash` and `unshare`.
+//! Syscall injection into real processes. Needs root, `bash` and `unshare`.
 #![expect(unreachable_pub, reason = "the modules are shared by several test binaries")]
 
 mod heap;
@@ -23,7 +23,7 @@ use rustix::process::getppid;
 use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
-/// Not a test: this binary is also the process that is visited.
+/// Not a test: the entry point when this binary runs as the tracee or as a separate injector.
 #[test]
 fn program() {
     match role().as_deref() {
@@ -32,12 +32,12 @@ fn program() {
         Some("wait") => wait(),
         Some("confined") => confined(),
         Some("filtered") => filtered(),
-        Some("visitor") => visitor(),
+        Some("injector") => visitor(),
         _ => {}
     }
 }
 
-/// One sleep of a second, which must be neither cut short nor begun anew.
+/// Sleeps once for a second, and reports whether the sleep was shortened or restarted.
 fn sleep() {
     say("ready");
     let asleep = Instant::now();
@@ -47,7 +47,8 @@ fn sleep() {
     say(if (1000..1400).contains(&millis) { "slept".to_owned() } else { format!("slept {millis} ms") });
 }
 
-/// Computes without a system call, with integers and vectors, and checks it by computing it again.
+/// Repeats an integer and vector computation that makes no syscalls, and reports whether each result is
+/// correct.
 fn spin() {
     let compute = || {
         let mut state = (1_u64, [1.0_f64; 8]);
@@ -60,11 +61,11 @@ fn spin() {
     let expected = compute();
     say("ready");
     loop {
-        say(if compute() == expected { "good" } else { "damaged" });
+        say(if compute() == expected { "good" } else { "corrupted" });
     }
 }
 
-/// Many threads that wait for each other, and a first one that waits for them all.
+/// Runs 16 threads that send on a channel, and reports on every 2000 messages received.
 fn wait() {
     let (sender, receiver) = channel();
     for number in 0..16_u64 {
@@ -82,7 +83,7 @@ fn wait() {
     }
 }
 
-/// May only read, write and exit; anything else is its death.
+/// Enters seccomp strict mode, in which any syscall but `read`, `write` and `exit` is fatal.
 fn confined() {
     let mut byte = [0];
     say("ready");
@@ -94,19 +95,19 @@ fn confined() {
     }
 }
 
-/// Tries without end to change its umask, which its filter lets fail.
+/// Keeps trying to change the umask, under a seccomp filter that denies it.
 fn filtered() {
     let refuse = SeccompAction::Errno(libc::EPERM.unsigned_abs());
     let rules = BTreeMap::from([(libc::SYS_umask, Vec::new())]);
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, refuse, seccompiler::TargetArch::x86_64);
     let program: BpfProgram = filter.and_then(BpfProgram::try_from).expect("a filter");
     seccompiler::apply_filter(&program).expect("seccomp");
-    // Its first thread is the one that is visited.
+    // Exec a single-threaded process, because injection uses the main thread.
     let script = "echo '> ready'; while :; do umask 077; done";
     panic!("{}", Command::new("bash").args(["-c", script]).exec());
 }
 
-/// Pays a visit during which it is killed.
+/// Starts a syscall injection, and pauses in the middle of it to be killed.
 fn visitor() {
     say("ready");
     let pid = io::stdin().lines().next().expect("a line").expect("a pid").parse().expect("a number");
@@ -119,7 +120,7 @@ fn visitor() {
         }
         made
     });
-    panic!("it wasn't killed: {made:?}");
+    panic!("the injector was not killed: {made:?}");
 }
 
 fn new_userfaultfd(visit: &mut Visit) -> Result<OwnedFd, InjectError> {
@@ -130,7 +131,8 @@ fn new_userfaultfd(visit: &mut Visit) -> Result<OwnedFd, InjectError> {
     Ok(fd)
 }
 
-/// What the process itself says its pid is; and the usual errand: a userfaultfd.
+/// Creates a userfaultfd in the tracee as a typical injection does, and returns the result of an injected
+/// `getpid`.
 fn ask(visit: &mut Visit) -> Result<u64, InjectError> {
     let fd = new_userfaultfd(visit)?;
     assert!(
@@ -206,7 +208,7 @@ fn a_stopped_process_stays_stopped() {
     asked(program.pid());
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
-    kill(pid, Signal::SIGCONT).expect("go on");
+    kill(pid, Signal::SIGCONT).expect("continue");
     (0..50).for_each(|_| program.hears("received 2000"));
 }
 
@@ -218,10 +220,10 @@ fn a_stop_during_a_visit_takes_effect_after_it() {
         kill(pid, Signal::SIGSTOP).expect("stop");
         ask(visit)
     };
-    visit(program.pid(), stop).expect("a visit");
+    visit(program.pid(), stop).expect("syscall injection");
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
-    kill(pid, Signal::SIGCONT).expect("go on");
+    kill(pid, Signal::SIGCONT).expect("continue");
     (0..50).for_each(|_| program.hears("received 2000"));
 }
 
@@ -258,7 +260,7 @@ fn descriptors_go_both_ways() {
         assert_eq!(
             visit.call(libc::SYS_fcntl, [number as u64, libc::F_GETFD as u64, 0, 0, 0, 0])?,
             1,
-            "closed on exec"
+            "the descriptor must be close-on-exec"
         );
         visit.close(number)?;
         Ok::<_, InjectError>(File::from(fetched))
@@ -266,7 +268,7 @@ fn descriptors_go_both_ways() {
     let fetched = fetched.unwrap_or_else(|error| panic!("{error:?}"));
     assert_eq!(fetched.metadata().expect("stat").ino(), file.metadata().expect("stat").ino());
     let after = fs::read_dir(format!("/proc/{}/fd", program.pid())).expect("fds").count();
-    assert_eq!((before, mapped), (after, mappings()), "nothing is left");
+    assert_eq!((before, mapped), (after, mappings()), "no descriptor or mapping must be left behind");
     program.tell("go");
     program.hears("alive");
 }
@@ -305,7 +307,7 @@ fn a_panic_leaves_it_running() {
     let panicked = thread::spawn(move || {
         visit(pid, |visit| -> Result<(), InjectError> {
             ask(visit)?;
-            panic!("a mistake of ours")
+            panic!("simulated bug in the injector")
         })
     });
     assert!(panicked.join().is_err());
@@ -324,16 +326,16 @@ fn a_frozen_process_is_left_alone() {
     assert!(matches!(refused, Err(InjectError::Busy { .. })), "{refused:?}");
 }
 
-/// The child of the one that is killed puts all back.
+/// The injector's helper child survives it, and restores the tracee's state.
 #[test]
 fn a_visitor_that_is_killed_leaves_it_as_it_was() {
     let mut program = Program::start("confined");
-    // Not as long as its first thread starts the second.
+    // The main thread blocks signals while it spawns the second thread, so wait for that to finish.
     hears_signals(program.pid());
-    let mut visitor = Program::start("visitor");
+    let mut visitor = Program::start("injector");
     visitor.tell(&program.pid().to_string());
     visitor.hears("in between");
-    // Standard ones, the process and its memory, the way to its parent, and what it has fetched.
+    // Expected: stdio, the tracee's pidfd and memory, the channel to the parent, and the fetched descriptor.
     assert_eq!(fs::read_dir(format!("/proc/{}/fd", child(visitor.pid()))).expect("fds").count(), 7);
     drop(visitor);
     hears_signals(program.pid());
@@ -341,16 +343,16 @@ fn a_visitor_that_is_killed_leaves_it_as_it_was() {
     program.hears("alive");
 }
 
-/// Waits until the first thread blocks no signals.
+/// Waits until the main thread of `pid` has no signals blocked.
 fn hears_signals(pid: i32) {
     let began = Instant::now();
     while !status(pid, "SigBlk").trim_matches('0').is_empty() {
-        assert!(began.elapsed() < Duration::from_secs(20), "it blocks signals");
+        assert!(began.elapsed() < Duration::from_secs(20), "the process still blocks signals");
         thread::yield_now();
     }
 }
 
-/// The only child, whichever thread made it.
+/// Returns the only child of `pid`, whichever thread forked it.
 fn child(pid: i32) -> i32 {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("threads").flatten();
     let children =
@@ -364,7 +366,8 @@ fn status(pid: i32, field: &str) -> String {
     value.expect("a value").trim().to_owned()
 }
 
-/// A lock of the heap may be held for ever in a child: of a thread that it hasn't got.
+/// A forked child must not allocate, because another thread may have held the allocator's lock during the
+/// fork.
 #[test]
 fn a_child_visits_without_the_heap() {
     let mut program = Program::start("wait");
@@ -387,7 +390,8 @@ fn a_child_says_why_it_has_nothing() {
     assert!(matches!(refused, Err(InjectError::Busy { .. })), "{refused:?}");
 }
 
-/// Before it stands still it runs, and its filters are asked.
+/// The tracee keeps running until ptrace has stopped it, so its seccomp filters must stay in force until
+/// then.
 #[test]
 fn filters_hold_until_it_has_stopped() {
     let program = Program::start("filtered");
@@ -404,12 +408,12 @@ fn a_call_that_waits_is_interrupted() {
     program.hears("received 2000");
 }
 
-/// As the other threads of a hostile process could do it.
+/// Replaces the syscall instruction used for injection, as another thread of a malicious process could.
 #[test]
 fn another_call_than_ours_is_not_made() {
     // mov $34, %eax; syscall: pause(2).
     check_no_call_by(&[0xb8, 0x22, 0, 0, 0, 0x0f, 0x05]);
-    // int $0x80: all registers are as we set them, but our number means mkdir(2).
+    // int $0x80: the registers are as we set them, but our syscall number means mkdir(2) in the 32-bit ABI.
     if fs::exists("/proc/sys/abi/vsyscall32").expect("/proc") {
         check_no_call_by(&[0xcd, 0x80]);
     }

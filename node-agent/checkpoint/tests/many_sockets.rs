@@ -1,4 +1,5 @@
-//! A process with more sockets than we may have descriptors. The test has a binary of its own, because it lowers that limit.
+//! Inspects a process that has more sockets than our `RLIMIT_NOFILE` allows. A separate binary, because the
+//! test lowers that limit.
 #![expect(unreachable_pub, reason = "the module is shared by several test binaries")]
 #![expect(dead_code, reason = "this binary doesn't use all of that module")]
 
@@ -10,7 +11,7 @@ use container_checkpoint::{preflight, sockets};
 use nix::sys::resource::{Resource, setrlimit};
 use program::{Cgroup, Program, role, say};
 
-/// Not a test: this binary is also the process with the sockets.
+/// Not a test: the entry point when this binary runs as the process with the sockets.
 #[test]
 fn program() {
     if role().is_some() {

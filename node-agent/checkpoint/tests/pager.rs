@@ -1,9 +1,10 @@
-//! Real processes whose memory is taken away while they wait, and filled again by a pager while they run.
+//! Pager tests with real processes, whose memory is discarded while they wait and then filled by a pager
+//! while they run.
 //!
-//! The program is this test binary, started again as a *victim*: it makes memory with known contents, says so, and waits.
-//! Everything private it has then, stacks and heap included, is read into a store and dropped. With a pager attached it
-//! goes on, does something to its memory, and compares every byte.
-#![expect(unsafe_code, reason = "memory is mapped, moved and protected by hand")]
+//! The *test subject* is this binary, re-executed. It fills memory with known content, signals readiness, and
+//! waits. All its private memory, including stacks and heap, is then copied into a page store and discarded.
+//! With a pager attached, the subject resumes, runs a scenario on its memory, and verifies every byte.
+#![expect(unsafe_code, reason = "the test subject calls mmap, mremap and mprotect directly")]
 
 mod memory;
 mod robbed;
@@ -19,7 +20,7 @@ use container_checkpoint::pager::{Pager, Report};
 use container_checkpoint::{PAGE_BYTES, Span, Store};
 use robbed::{Victim, have_descriptors, next};
 
-/// Not a test: this binary is also the victim.
+/// Not a test: the entry point when this binary runs as the test subject.
 #[test]
 fn victim() {
     if let Ok(scenario) = env::var(victim::SCENARIO) {
@@ -27,7 +28,8 @@ fn victim() {
     }
 }
 
-/// Takes a victim's memory, lets it go on with a pager, and returns what the pager said at its end.
+/// Discards a subject's memory and runs its scenario with a pager. Returns the number of pages filled and
+/// faults handled.
 fn restored(scenario: &str) -> (u64, u64) {
     let mut victim = Victim::start(scenario);
     let store = victim.rob();
@@ -111,14 +113,14 @@ fn a_pager_that_is_killed_leaves_nobody_with_zeros() {
     let pager_pid = pager_process();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pager_pid), nix::sys::signal::Signal::SIGKILL)
         .expect("kill");
-    let Report::Failed { message } = next(&mut pager) else { panic!("it can't have filled all") };
+    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
     assert!(message.contains("killed"), "{message}");
     victim.go();
     thread::sleep(Duration::from_millis(300));
-    assert_eq!(victim.child.try_wait().expect("wait"), None, "it waits for what nobody brings");
+    assert_eq!(victim.child.try_wait().expect("wait"), None, "the process must stay blocked on its missing pages");
 }
 
-/// Our child of that name.
+/// Returns the PID of our child named `dray-pager`.
 fn pager_process() -> i32 {
     let tasks = fs::read_dir("/proc/self/task").expect("tasks").flatten();
     let lists = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
@@ -140,19 +142,19 @@ fn what_has_no_place_is_refused() {
     store.write(pid.cast_unsigned(), nowhere, &[1; 4096]).expect("store");
     store
         .set_carried(pid.cast_unsigned(), [Span { start: 0, end: 1 << 47 }].into_iter().collect())
-        .expect("few");
+        .expect("within the range limit");
     let mut pager = Pager::start(store.seal().expect("seal"), victim.pids.clone()).expect("a pager");
-    let Report::Failed { message } = next(&mut pager) else { panic!("it has no place") };
-    assert!(message.contains("nothing mapped"), "{message}");
+    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should reject the unmapped page") };
+    assert!(message.contains("no suitable mapping"), "{message}");
 }
 
 #[test]
 fn a_process_that_is_not_there_is_refused() {
     let mut store = Store::create(Path::new("/tmp"), 1 << 20).expect("a store");
     store.write(4711, 0x1000, &[1; 4096]).expect("store");
-    store.set_carried(4711, [Span { start: 0x1000, end: 0x2000 }].into_iter().collect()).expect("few");
+    store.set_carried(4711, [Span { start: 0x1000, end: 0x2000 }].into_iter().collect()).expect("within the range limit");
     let own = i32::try_from(std::process::id()).expect("a pid");
     let mut pager = Pager::start(store.seal().expect("seal"), vec![own]).expect("a pager");
-    let Report::Failed { message } = next(&mut pager) else { panic!("there is no such process") };
+    let Report::Failed { message } = next(&mut pager) else { panic!("the pager should reject the unknown process") };
     assert!(message.contains("4711"), "{message}");
 }

@@ -1,5 +1,5 @@
-//! What preflight says of a container is what CRIU finds: each thing is really held by a real container, which is then
-//! really dumped. Needs root, CRIU, `bash`, `unshare`, `nsenter` and `ip`.
+//! Checks that preflight's blockers agree with CRIU: a real container holds each resource, and is then
+//! dumped. Needs root, CRIU, `bash`, `unshare`, `nsenter` and `ip`.
 
 #![expect(unreachable_pub, reason = "the fixture is a module of several test binaries")]
 #![expect(dead_code, reason = "this binary doesn't use all of the fixture")]
@@ -18,13 +18,13 @@ use container_checkpoint::{Carried, DumpHooks, Fate, dump};
 use fixture::{Container, criu, workload};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
-/// Not a test: this binary is also the program in the container.
+/// Not a test: the entry point when this binary runs as the container's workload.
 #[test]
 fn workload() {
     workload::run_if_asked();
 }
 
-/// What preflight says of a container that holds something, and whether it can be dumped all the same.
+/// Starts a container that holds the resource `what`. Returns preflight's blockers and the result of a dump.
 fn try_it(what: &str, prepare: &dyn Fn(&Path)) -> (Vec<String>, Result<(), String>) {
     let container = Container::holding(what, prepare);
     let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
@@ -35,17 +35,18 @@ fn try_it(what: &str, prepare: &dyn Fn(&Path)) -> (Vec<String>, Result<(), Strin
     (blockers, dumped.map(drop).map_err(|error| fixture::chain(&error)))
 }
 
-/// Preflight names it, and it can't be dumped.
+/// Asserts that preflight reports the resource `what` as the only blocker, and that the dump fails.
 #[track_caller]
 fn check(what: &str, says: &str, prepare: &dyn Fn(&Path)) {
     let (blockers, dumped) = try_it(what, prepare);
     assert!(blockers.len() == 1 && blockers[0].contains(says), "{what}: {blockers:?}, expected {says:?}");
-    assert!(dumped.is_err(), "{what}: {blockers:?}, but CRIU dumps it");
+    assert!(dumped.is_err(), "{what}: preflight reported {blockers:?}, but the dump succeeded");
 }
 
 fn nothing(_data: &Path) {}
 
-/// Preflight has nothing to say, and it goes on after a dump and a restore.
+/// Asserts that preflight reports no blocker for the resource `what`, and that the container survives a dump
+/// and restore.
 fn check_carried(what: &str) {
     let mut container = Container::holding(what, &nothing);
     let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
@@ -53,7 +54,7 @@ fn check_carried(what: &str) {
     move_on(what, &mut container);
 }
 
-/// It goes on after a dump and a restore.
+/// Asserts that the container keeps running after a dump and restore.
 fn move_on(what: &str, container: &mut Container) {
     try_move(what, container).unwrap_or_else(|error| panic!("{what}: {error}"));
     container.rounds.next();
@@ -103,26 +104,27 @@ fn what_would_be_another_thing_after_a_restore() {
         blockers.len() == 1 && blockers[0].contains("an eventfd made with EFD_SEMAPHORE"),
         "{blockers:?}"
     );
-    // CRIU has nothing against it, and its eventfd is none.
-    let undone = try_move(what, &mut container).expect_err("a difference");
+    // CRIU dumps the eventfd without complaint, but restores it without semaphore mode.
+    let undone = try_move(what, &mut container).expect_err("verification should fail");
     assert!(undone.contains("eventfd-semaphore was 1 and would be lost"), "{undone}");
 }
 
 #[test]
 fn a_unix_client_that_waits_does_not_become_root() {
     let what = "unix-backlog";
-    let undone = try_move(what, &mut Container::holding(what, &nothing)).expect_err("a difference");
+    let undone = try_move(what, &mut Container::holding(what, &nothing)).expect_err("verification should fail");
     assert!(undone.contains("a client that waits to be accepted"), "{undone}");
 }
 
-/// Kernels since 6.5 do (`fs/eventfd.c`).
+/// Whether fdinfo shows an eventfd's semaphore mode, which it does since Linux 6.5 (`fs/eventfd.c`).
 fn says_what_is_a_semaphore() -> bool {
     let semaphore = fixture::holding::semaphore().expect("an eventfd");
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", semaphore.as_raw_fd())).expect("fdinfo");
     info.contains("eventfd-semaphore")
 }
 
-/// Debian's kernels let nobody without privileges (`sysctl kernel.perf_event_paranoid`).
+/// Whether unprivileged processes may open perf events. Debian's kernels forbid it
+/// (`sysctl kernel.perf_event_paranoid`).
 fn may_count_events() -> bool {
     let paranoid = fs::read_to_string("/proc/sys/kernel/perf_event_paranoid").unwrap_or_default();
     paranoid.trim().parse().is_ok_and(|level: i32| level <= 2)

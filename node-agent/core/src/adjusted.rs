@@ -1,11 +1,12 @@
-//! Which containers get other limits or larger volumes while they run.
+//! Finds the instances whose resource limits or volume sizes must be updated in place.
 
 use crate::observed::Observed;
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 
-/// The instances that may have other limits or smaller volumes than they should from now on: those whose assignment has changed,
-/// those that have just come from another node, and all after the agent was started, because an earlier agent may not have done it.
+/// Returns the instances whose limits or volume sizes may be out of date: those whose assignment changed,
+/// those that just migrated here, and all of them after an agent restart, because the previous agent may not
+/// have applied an update.
 pub fn adjusted(old: &Assignment, new: &Assignment, observed: &Observed) -> Vec<InstanceId> {
     let knows = |task: &&TaskAssignment| {
         let before = old.tasks.get(&task.task).filter(|before| before.epoch == task.epoch);
@@ -16,7 +17,7 @@ pub fn adjusted(old: &Assignment, new: &Assignment, observed: &Observed) -> Vec<
     instances.filter(|id| observed.instances.contains_key(id)).collect()
 }
 
-/// Whether two assignments of a task give it the same limits and volumes.
+/// Whether two assignments of a task have the same resource limits and volume sizes.
 pub fn has_the_same(one: &TaskAssignment, other: &TaskAssignment) -> bool {
     let sizes =
         |task: &TaskAssignment| task.volumes.iter().map(|volume| volume.size_bytes).collect::<Vec<_>>();

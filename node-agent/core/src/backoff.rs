@@ -1,22 +1,23 @@
-//! How long to wait before a container is started again.
+//! Restart policy and exponential backoff between container restarts.
 
 use dray_model::spec::{RestartMode, RestartPolicy};
 use dray_model::task::Exit;
 use std::time::Duration;
 
-/// The wait after the given number of ends in a row: doubles from
+/// Returns the restart delay after the given number of consecutive exits. The delay doubles from
 /// `policy.backoff` up to `policy.backoff_max`.
 pub fn delay(policy: &RestartPolicy, ends_in_a_row: u32) -> Duration {
     let doublings = ends_in_a_row.saturating_sub(1).min(31);
     policy.backoff.saturating_mul(1 << doublings).min(policy.backoff_max)
 }
 
-/// When the wait that began at `since_ms` is over, in Unix milliseconds.
+/// Returns the end of the backoff that started at `since_ms`, in Unix milliseconds.
 pub(crate) fn restart_at_ms(policy: &RestartPolicy, ends_in_a_row: u32, since_ms: u64) -> u64 {
     since_ms.saturating_add(u64::try_from(delay(policy, ends_in_a_row).as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether a container that ended so is started again. `ill`: it was ended because its probe had failed.
+/// Whether the policy restarts a container after this exit. `ill` means that the container was stopped
+/// because its health check failed.
 pub fn is_restarted(policy: &RestartPolicy, exit: &Exit, ill: bool) -> bool {
     match policy.mode {
         RestartMode::Always => true,
@@ -25,7 +26,7 @@ pub fn is_restarted(policy: &RestartPolicy, exit: &Exit, ill: bool) -> bool {
     }
 }
 
-/// Whether a run was long enough to begin counting anew.
+/// Whether a container ran long enough to reset its backoff.
 pub fn is_stable(policy: &RestartPolicy, ran: Duration) -> bool {
     ran >= policy.backoff_max
 }
@@ -54,7 +55,7 @@ mod tests {
         for (mode, after_success, after_failure) in table {
             assert_eq!(is_restarted(&policy(mode), &exit(0), false), after_success, "{mode:?}");
             assert_eq!(is_restarted(&policy(mode), &exit(1), false), after_failure, "{mode:?}");
-            assert_eq!(is_restarted(&policy(mode), &exit(0), true), after_failure, "{mode:?}, ill");
+            assert_eq!(is_restarted(&policy(mode), &exit(0), true), after_failure, "{mode:?}, unhealthy");
         }
     }
 }

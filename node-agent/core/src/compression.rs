@@ -1,66 +1,64 @@
-//! Whether compressing is faster than sending as it is.
+//! Adaptive compression: compresses a stream only when that raises its throughput.
 //!
-//! Compressing and sending go on at the same time, so bytes pass as fast as
-//! the slower of the two: `min(compressor, link / ratio)`. Every so often a
-//! chunk is compressed just to know how well that works by now.
+//! Compression and sending are pipelined, so the slower stage sets the throughput:
+//! `min(compressor, link / ratio)`. While compression is off, an occasional probe chunk is compressed to keep
+//! the estimates current.
 
 use crate::rate::rate;
 use std::time::Duration;
 
-/// How many chunks are sent as they are between two that are tried.
+/// While compression is off, one chunk in this many is compressed as a probe.
 const PROBE_EVERY: u32 = 32;
-/// How much faster compressing must be, in percent: it takes CPU time from
-/// tasks.
+/// Minimum compressed throughput, in percent of the raw throughput. The margin pays for the CPU time that
+/// compression takes from tasks.
 const WORTH_PERCENT: u64 = 125;
 
-/// How to send a chunk.
+/// Whether a chunk is sent raw or compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coding {
-    /// As it is.
     Raw,
-    /// Compressed.
     Compressed,
 }
 
-/// What was measured on one stream.
+/// Chooses the encoding of each chunk from the throughput measured on one stream.
 #[derive(Debug, Clone, Default)]
 pub struct Choice {
-    /// Bytes per second that the link takes, once known.
+    /// Link throughput in bytes per second, once measured.
     link: Option<u64>,
-    /// Bytes per second that the compressor takes, once known.
+    /// Compressor throughput in input bytes per second, once measured.
     compressor: Option<u64>,
-    /// What is left of a chunk, in permille.
+    /// Compressed size in permille of the original size.
     ratio_permille: u64,
     since_probe: u32,
     never: bool,
 }
 
 impl Choice {
-    /// Nothing is compressed: whoever takes it does so.
+    /// Disables compression, for streams that stay on this node.
     #[must_use]
     pub fn never() -> Self {
         Self { never: true, ..Self::default() }
     }
 
-    /// For a link of which it is known what it takes, in bytes per second.
+    /// Starts from a known link throughput in bytes per second, if there is one.
     #[must_use]
     pub fn of_link(link: Option<u64>) -> Self {
         Self { link, ..Self::default() }
     }
 
-    /// Takes in how fast bytes went over a link that was busy all the time.
+    /// Records a throughput sample. The link must have been busy for all of `took`.
     pub fn sent(&mut self, bytes: u64, took: Duration) {
         self.link = Some(mean(self.link, rate(bytes, took)));
     }
 
-    /// Takes in what compressing one chunk brought.
+    /// Records the ratio and speed of compressing one chunk.
     pub fn compressed(&mut self, from_bytes: u64, to_bytes: u64, took: Duration) {
         let ratio = to_bytes.saturating_mul(1000) / from_bytes.max(1);
         self.ratio_permille = mean(self.compressor.map(|_| self.ratio_permille), ratio);
         self.compressor = Some(mean(self.compressor, rate(from_bytes, took)));
     }
 
-    /// How to send the next chunk.
+    /// Chooses the encoding of the next chunk.
     pub fn choose(&mut self) -> Coding {
         let Some(link) = self.link.filter(|_| !self.never) else { return Coding::Raw };
         if self.is_worth_it(link) {
@@ -92,7 +90,7 @@ mod tests {
     const MB: u64 = 1_000_000;
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Rates in MB/s, what is left of 1000 bytes, and what to do once that is known.
+    /// Checks the chosen encoding, given rates in MB/s and the compressed size `left` in permille.
     fn check(link: u64, compressor: u64, left: u64, expected: Coding) {
         let mut choice = Choice::default();
         choice.sent(link * MB, SECOND);

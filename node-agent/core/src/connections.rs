@@ -1,32 +1,34 @@
-//! How many connections a transfer uses: as many as make it faster.
+//! Decides how many parallel connections a transfer uses: adds connections while throughput improves.
 //!
-//! One connection is one thread that encrypts and one that decrypts, and one window of what is under way. Where the
-//! link takes more than that, a second connection makes a difference, and where it doesn't there is no use for one.
+//! Each connection is limited by one encrypting thread, one decrypting thread and one window of data in
+//! flight. Another connection helps only if the link can carry more than that.
 
 use crate::rate::rate;
 use std::time::Duration;
 
-/// Less says nothing about a speed.
+/// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES: u64 = 64 << 20;
-/// How much faster all must be with one more, in percent, for yet another to be tried.
+/// Throughput that the latest connection must achieve, in percent of the previous throughput, before another
+/// is opened.
 const WORTH_PERCENT: u64 = 120;
-/// Most that are opened unless told otherwise; also by how many processors share one.
+/// Default limit on connections. The default is further capped at one connection per `PROCESSORS_EACH` CPUs.
 const MOST: u32 = 4;
 const PROCESSORS_EACH: u32 = 2;
 
-/// Decides when to open another.
+/// Decides when a transfer opens another connection.
 #[derive(Debug, Clone)]
 pub struct Connections {
     open: u32,
     most: u32,
-    /// Bytes per second with one less.
+    /// Throughput before the latest connection was opened, in bytes per second.
     before: Option<u64>,
     bytes: u64,
     took: Duration,
 }
 
 impl Connections {
-    /// Begins with one. `configured` is what the node's owner wants at most; a transfer that is limited needs one only.
+    /// Starts with one connection. `configured` is the maximum from the node's configuration. A rate-limited
+    /// transfer never uses more than one.
     pub fn new(processors: u32, configured: Option<u32>, is_limited: bool) -> Connections {
         let most = configured.unwrap_or((processors / PROCESSORS_EACH).clamp(1, MOST));
         Connections {
@@ -38,7 +40,8 @@ impl Connections {
         }
     }
 
-    /// Takes in how much memory was sent in how long, with all that are open; says whether to open another.
+    /// Records that all open connections together sent `bytes` in `took`. Returns whether to open another
+    /// connection.
     pub fn sent(&mut self, bytes: u64, took: Duration) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         self.took = self.took.saturating_add(took);
@@ -57,7 +60,7 @@ impl Connections {
         true
     }
 
-    /// The last one could not be opened: it stays as it was.
+    /// Records that the latest connection failed to open. No further connections are attempted.
     pub fn failed(&mut self) {
         self.open -= 1;
         self.most = self.open;
@@ -68,19 +71,19 @@ impl Connections {
 mod tests {
     use super::*;
 
-    /// How many are open in the end, if so many MB a second pass through one, and through the link.
+    /// Checks the final connection count, given the MB/s of one connection (`each`) and of the link.
     fn check(mut connections: Connections, each: u64, link: u64, expected: u32) {
         for _ in 0..100 {
             let rate = (each * u64::from(connections.open)).min(link);
             let _opened = connections.sent(rate * 100_000, Duration::from_millis(100));
         }
-        assert_eq!(connections.open, expected, "{each} MB/s each, {link} MB/s in all");
+        assert_eq!(connections.open, expected, "{each} MB/s per connection, {link} MB/s in total");
     }
 
     #[test]
     fn there_are_as_many_as_make_it_faster() {
         let of = |processors, configured, limited| Connections::new(processors, configured, limited);
-        // The one that made no difference stays, and is the last.
+        // The first connection that brings no gain stays open, and is the last one opened.
         check(of(16, None, false), 600, 1_200, 3);
         check(of(16, None, false), 600, 10_000, 4);
         check(of(16, None, false), 600, 118, 2);

@@ -1,21 +1,19 @@
-//! When to freeze a task that is being copied while it runs.
+//! Pre-copy convergence: decides when to freeze a task that is being copied while it runs.
 //!
 //! ```text
-//! scan -> next -+- Send, Rest: copy what changed, or nothing; scan again
-//!               +- Throttle: the same, but let the task have less CPU first
-//!               +- Freeze: what is left fits into the budget
-//!               +- Force, Cancel: time is up, and the policy says so
+//! scan -> next -+- Send, Rest: copy the changes (or nothing), then scan again
+//!               +- Throttle: reduce the task's CPU quota, then act as for Send
+//!               +- Freeze: the remaining data fits the downtime budget
+//!               +- Force, Cancel: timed out; the policy picks one of the two
 //! ```
 //!
-//! Each round sends what the round before has left behind, so what is left
-//! shrinks by the factor `dirty rate / bandwidth`. When it doesn't shrink, the
-//! task is slowed down in steps. If the last step doesn't help, a move that may
-//! be called off is called off soon. Once the time for copying is over, the answer
-//! is one of those that end it, whatever was measured.
+//! Each pre-copy round sends what was dirtied during the previous one, so the remaining data shrinks by the
+//! factor `dirty rate / bandwidth`. If it doesn't shrink, the task's CPU is throttled in steps. If the last
+//! step doesn't help either, a migration that may be canceled is canceled early. After the timeout, the
+//! decision always ends pre-copy, regardless of the measurements.
 //!
-//! What is left is counted in time: how long sending it would take while the
-//! task is frozen. Files are read before they are sent, to find what of them
-//! changed, and that takes time, too, see [`estimate`].
+//! The remaining data is expressed as time: how long sending it would take while the task is frozen. That
+//! includes the time to read files to find their changes; see [`estimate`].
 
 mod estimate;
 mod reason;
@@ -29,105 +27,103 @@ use estimate::Speeds;
 use std::borrow::Cow;
 use std::time::Duration;
 
-/// Another round must be worth this much of the freeze, once it fits.
+/// Minimum freeze time that another round must save once the downtime budget is met.
 const GAIN_MIN: Duration = Duration::from_millis(3);
-/// The most rounds that only make a freeze shorter which fits already.
+/// Maximum number of extra rounds that shorten a freeze which already fits the downtime budget.
 const POLISH_ROUNDS_MAX: u32 = 4;
-/// What is left must shrink to this part of what the round before left, in percent.
+/// A round makes progress if the remaining data shrinks to this percentage of the previous round's.
 const SHRINK_PERCENT: u32 = 85;
-/// CPU time that a task may have, in permille of what it used, step by step.
+/// CPU quota at each throttle step, in permille of the task's unthrottled usage.
 const LADDER: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
-/// For how long, and for how many rounds, the last step of the ladder may bring no progress before the move is called off.
+/// Time and number of rounds without progress at the last throttle step after which the migration is
+/// canceled.
 const STUCK_TIME: Duration = Duration::from_secs(10);
 const STUCK_ROUNDS: u32 = 3;
-/// Bytes per second assumed until something was measured: 1 Gbit/s.
+/// Bandwidth assumed until the first measurement, in bytes per second (1 Gbit/s).
 pub const BANDWIDTH_ASSUMED: u64 = 125_000_000;
-/// What a freeze costs besides sending memory, until one was seen.
+/// Fixed freeze time (everything but sending memory) assumed until a freeze has been measured.
 pub const FIXED_ASSUMED: Duration = Duration::from_millis(50);
-/// What was written less than a second ago has to be read again, whether or
-/// not it is written again: files show that a task is slow only after that.
+/// Minimum time between throttle steps when files dominate. A file written in the last second must be read
+/// again even if it has not changed since, so the effect of throttling only shows after that second.
 const FILES_STEP: Duration = Duration::from_millis(1500);
-/// Between two rounds that mostly read files.
+/// Pause between rounds that mostly read files.
 const FILES_PAUSE: Duration = Duration::from_millis(100);
-/// Between two rounds of a task that only waits for others.
+/// Pause between rounds while a task waits for its migration group.
 const WAIT_PAUSE: Duration = Duration::from_millis(50);
-/// Between two rounds that find little.
+/// Pause between rounds that find few changes.
 const PAUSE: Duration = Duration::from_millis(2);
-/// How long after its own time a task waits for others.
+/// How long past its own timeout a task waits for its migration group.
 pub const GROUP_GRACE: Duration = Duration::from_secs(30);
 
-/// Whether the task may be frozen.
+/// Whether the source may freeze the task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leave {
-    /// As soon as it is worth it.
+    /// Freeze as soon as pre-copy has converged.
     WhenReady,
-    /// Not yet: others that must be frozen together with it aren't ready.
+    /// Don't freeze yet: other tasks in the migration group aren't ready.
     Wait,
-    /// At once: all are ready, or time is up and the policy says so.
+    /// Freeze immediately: the whole group is ready, or the migration timed out and its policy forces the
+    /// freeze.
     Now,
 }
 
-/// What to do next.
+/// The next step of the pre-copy loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send what is pending, then scan again, but not before the pause is over.
+    /// Send the pending data, then scan again.
     Send {
-        /// From the last scan to the next, at least.
+        /// Minimum time between the previous scan and the next.
         pause: Duration,
     },
-    /// Let the task have only so much of the CPU time it used, then go on as
-    /// after [`Verdict::Send`].
+    /// Reduce the task's CPU quota, then continue as for [`Verdict::Send`].
     Throttle {
-        /// In permille.
+        /// The new quota, in permille of the task's unthrottled CPU usage.
         permille: u32,
     },
-    /// Do nothing until the pause is over.
+    /// Send nothing for the duration of `pause`.
     Rest {
-        /// For so long.
         pause: Duration,
     },
-    /// Freeze it: what is left fits.
+    /// Freeze the task: the remaining data fits the downtime budget.
     Freeze,
-    /// Freeze it although what is left doesn't fit.
+    /// Freeze the task even though the remaining data exceeds the downtime budget.
     Force,
-    /// Leave it where it is.
+    /// Cancel the migration and leave the task on the source node.
     Cancel,
 }
 
-/// A verdict and why.
+/// The next pre-copy step, with the reason and the estimate behind it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// What to do.
     pub verdict: Verdict,
-    /// Whether the task could be frozen within its budget now.
+    /// Whether the task could be frozen within its downtime budget now.
     pub converged: bool,
-    /// Why, for a person.
+    /// Human-readable reason for the decision.
     pub reason: Cow<'static, str>,
-    /// What was made of the measurements.
     pub estimate: Estimate,
 }
 
-/// A verdict and its reason.
 type Judged = (Verdict, Cow<'static, str>);
 
-/// One migration's way to its freeze.
+/// Drives the pre-copy rounds of one migration until the task can be frozen.
 #[derive(Debug, Clone)]
 pub struct Converge {
     rules: Rules,
     speeds: Speeds,
-    /// What was left at the scan before the last.
+    /// Time to send the remaining data, as estimated at the previous scan.
     before: Option<Duration>,
     polished: u32,
-    /// How far down the ladder.
+    /// Number of throttle steps applied so far.
     steps: usize,
-    /// Since when it has been there, or since when what is left doesn't shrink.
+    /// Elapsed time at the latest throttle step or, before the first step, when the remaining data stopped
+    /// shrinking.
     stepped: Option<Duration>,
     progress: Option<Progress>,
     /// Whether further throttling has been found to cost more than it saves.
     is_throttling_futile: bool,
 }
 
-/// The last time that what is left has shrunk at the last step of the ladder.
+/// The latest round in which the remaining data shrank at the last throttle step.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
     left: Duration,
@@ -136,8 +132,8 @@ struct Progress {
 }
 
 impl Converge {
-    /// Begins; `bandwidth` is what an earlier migration to the same node has
-    /// measured, if there was one.
+    /// Creates a controller. `bandwidth` is the rate measured by an earlier migration to the same node, if
+    /// any.
     pub fn new(rules: Rules, bandwidth: Option<u64>) -> Converge {
         let speeds = Speeds::new(bandwidth.unwrap_or(BANDWIDTH_ASSUMED));
         Converge {
@@ -152,43 +148,43 @@ impl Converge {
         }
     }
 
-    /// Bytes per second, as far as is known by now.
+    /// Current bandwidth estimate, in bytes per second.
     pub fn bandwidth(&self) -> u64 {
         self.speeds.bandwidth
     }
 
-    /// Bytes per second that can be sent, and may.
+    /// Estimated bandwidth capped by the rate limit, in bytes per second.
     pub fn speed(&self) -> u64 {
         self.speeds.limited(self.rules.limit)
     }
 
-    /// Whether anything is copied while the task runs.
+    /// Whether data is copied while the task runs (pre-copy), as opposed to stop-and-copy.
     pub fn has_rounds(&self) -> bool {
         self.rules.rounds
     }
 
-    /// Why it is called off, if what was measured last wasn't sent in time.
+    /// Returns the error message for a migration that timed out before the data in `measured` was sent.
     pub fn not_converged(&self, measured: &Measured) -> String {
         reason::not_converged(self.rules.budget, measured, &self.estimate(measured))
     }
 
-    /// How long the copying may go on.
+    /// Maximum duration of the pre-copy phase.
     pub fn within(&self) -> Duration {
         self.rules.within
     }
 
-    /// Whether it is called off when its time is up: then nothing is worth
-    /// finishing any more.
+    /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a round that
+    /// runs past the timeout.
     pub fn is_called_off(&self) -> bool {
         !self.rules.force
     }
 
-    /// What can be sent within the budget of a freeze that costs `fixed` besides, in bytes.
+    /// Number of bytes that can be sent within the downtime budget, given a `fixed` freeze overhead.
     pub fn room_bytes(&self, fixed: Duration) -> u64 {
         bytes(self.speed(), self.room(fixed))
     }
 
-    /// Decides after a scan.
+    /// Decides the next step after a scan for changed memory and files.
     pub fn next(&mut self, measured: &Measured, leave: Leave) -> Decision {
         self.speeds.learn(measured);
         let estimate = self.estimate(measured);
@@ -209,17 +205,17 @@ impl Converge {
         self.steps.checked_sub(1).and_then(|step| LADDER.get(step)).copied().unwrap_or(1000)
     }
 
-    /// Whether what is left can be sent within the budget. The fixed part is an
-    /// estimate, too, and no round makes it shorter: a quarter of the budget is
-    /// always there for the rest, and so is an eighth of the fixed part. To slow
-    /// a task down for less than that isn't worth it.
+    /// Whether the remaining data can be sent within the downtime budget. The fixed overhead is only an
+    /// estimate and no round can reduce it, so the remaining data always gets at least a quarter of the
+    /// budget and an eighth of the overhead. Throttling a task to save less than that isn't worth it.
     fn fits(&self, estimate: &Estimate) -> bool {
         estimate.left() <= self.room(estimate.fixed)
             || (self.is_throttling_futile && estimate.left() <= estimate.fixed)
     }
 
-    /// Whether a step of the ladder takes a larger share of the task's CPU than it can save of the freeze. That only counts if the
-    /// fixed part is most of the freeze and misses the budget by itself: otherwise the user's budget is worth the throttling.
+    /// Whether a throttle step takes a larger share of the task's CPU than it can save of the freeze time.
+    /// Applies only if the fixed overhead dominates the freeze and uses up the budget by itself. Otherwise,
+    /// meeting the user's budget is worth the throttling.
     fn is_futile(&self, permille: u32, estimate: &Estimate) -> bool {
         let (left, fixed) = (estimate.left(), estimate.fixed);
         fixed >= self.rules.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
@@ -236,14 +232,14 @@ impl Converge {
 
     fn decide(&mut self, measured: &Measured, leave: Leave, estimate: &Estimate, fits: bool) -> Judged {
         if !self.rules.rounds && leave != Leave::Wait {
-            return (Verdict::Freeze, "the policy asks for stop and copy".into());
+            return (Verdict::Freeze, "the policy requires stop-and-copy".into());
         }
         match leave {
-            Leave::Now => (Verdict::Freeze, "the scheduler says so".into()),
+            Leave::Now => (Verdict::Freeze, "the scheduler requested the freeze".into()),
             Leave::Wait => self.wait(measured, estimate, fits),
             Leave::WhenReady if measured.elapsed >= self.rules.within => self.time_is_up(measured, fits),
             Leave::WhenReady if self.went_once() => {
-                (Verdict::Freeze, "the rest follows when it runs there".into())
+                (Verdict::Freeze, "the remaining memory follows by post-copy".into())
             }
             Leave::WhenReady if fits => self.polish(measured, estimate),
             Leave::WhenReady => self.shrink(measured, estimate),
@@ -252,65 +248,65 @@ impl Converge {
 
     fn time_is_up(&self, measured: &Measured, fits: bool) -> Judged {
         match (fits, self.rules.force) {
-            (true, _) => (Verdict::Freeze, "time is up, and what is left fits into the budget".into()),
+            (true, _) => (Verdict::Freeze, "timed out, but the remaining data fits the downtime budget".into()),
             (false, true) => {
-                (Verdict::Force, "time is up, and the policy says to freeze it all the same".into())
+                (Verdict::Force, "timed out, and the policy forces the freeze".into())
             }
             (false, false) => (Verdict::Cancel, self.not_converged(measured).into()),
         }
     }
 
-    /// It could be frozen: is another round worth it?
+    /// Decides whether another round is worthwhile once the remaining data fits the downtime budget.
     fn polish(&mut self, measured: &Measured, estimate: &Estimate) -> Judged {
         let pending = measured.pending_bytes();
         let round = time(pending, estimate.bandwidth);
         let after = time(bytes(estimate.dirty_rate, round).min(pending), estimate.bandwidth);
         if round - after < GAIN_MIN || self.polished >= POLISH_ROUNDS_MAX {
-            return (Verdict::Freeze, "what is left fits into the budget".into());
+            return (Verdict::Freeze, "the remaining data fits the downtime budget".into());
         }
         self.polished += 1;
-        (Verdict::Send { pause: Duration::ZERO }, "another round makes the freeze shorter".into())
+        (Verdict::Send { pause: Duration::ZERO }, "another round shortens the freeze".into())
     }
 
     fn shrink(&mut self, measured: &Measured, estimate: &Estimate) -> Judged {
         let send = Verdict::Send { pause: PAUSE };
-        let Some(before) = self.before else { return (send, "the first round".into()) };
+        let Some(before) = self.before else { return (send, "first pre-copy round".into()) };
         let left = estimate.left();
         if self.is_called_off() && self.steps == LADDER.len() && self.is_stuck(left, measured.elapsed) {
             return (Verdict::Cancel, reason::stuck(self.rules.budget, measured, estimate).into());
         }
         let keeps_up = measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
         if left <= before * SHRINK_PERCENT / 100 && keeps_up {
-            return (send, "what is left shrinks".into());
+            return (send, "the remaining data is shrinking".into());
         }
         let since = *self.stepped.get_or_insert(measured.elapsed);
         let files = estimate.most() == Part::Files;
         if files && measured.elapsed < since + FILES_STEP {
             let send = Verdict::Send { pause: FILES_PAUSE };
-            return (send, "files that were written a moment ago have to be read once more".into());
+            return (send, "recently written files must be read again".into());
         }
         match LADDER.get(self.steps) {
             Some(permille) if self.is_futile(*permille, estimate) => {
                 self.is_throttling_futile = true;
-                (send, "throttling would cost the task more than it saves of the freeze".into())
+                (send, "throttling would cost more CPU than it saves in freeze time".into())
             }
             Some(permille) => {
                 self.steps += 1;
                 self.stepped = Some(measured.elapsed);
                 (
                     Verdict::Throttle { permille: *permille },
-                    "what is left doesn't shrink: the task is slowed down".into(),
+                    "the remaining data is not shrinking; throttling the task".into(),
                 )
             }
             None => {
                 let pause = if files { FILES_PAUSE } else { PAUSE };
-                let reason = "what is left doesn't shrink, and the task can't be slowed down further";
+                let reason = "the remaining data is not shrinking, and the task is fully throttled";
                 (Verdict::Send { pause }, reason.into())
             }
         }
     }
 
-    /// Notes a round at the last step of the ladder. Returns whether such rounds have stopped to help.
+    /// Records a round at the last throttle step. Returns whether such rounds have stopped making progress.
     fn is_stuck(&mut self, left: Duration, now: Duration) -> bool {
         let progress = match self.progress {
             Some(last) if left > last.left * SHRINK_PERCENT / 100 => {
@@ -324,14 +320,14 @@ impl Converge {
 
     fn wait(&mut self, measured: &Measured, estimate: &Estimate, fits: bool) -> Judged {
         if measured.elapsed >= self.rules.within.saturating_add(GROUP_GRACE) {
-            return (Verdict::Cancel, "its group did not become ready".into());
+            return (Verdict::Cancel, "timed out waiting for the migration group".into());
         }
         if !self.rules.rounds {
-            return (Verdict::Rest { pause: WAIT_PAUSE }, "it waits for its group".into());
+            return (Verdict::Rest { pause: WAIT_PAUSE }, "waiting for the migration group".into());
         }
         let time_is_up = measured.elapsed >= self.rules.within;
         if fits || self.went_once() || self.rules.force && time_is_up {
-            return (Verdict::Send { pause: WAIT_PAUSE }, "it waits for its group".into());
+            return (Verdict::Send { pause: WAIT_PAUSE }, "waiting for the migration group".into());
         }
         if time_is_up {
             return self.time_is_up(measured, fits);

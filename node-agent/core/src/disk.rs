@@ -1,47 +1,48 @@
-//! Decides which containers have written too much to the node's disk. Their volumes don't count: those have sizes.
+//! Decides which containers to kill for using too much of the node's disk. Volumes are not counted, because
+//! they have fixed sizes.
 
 use std::collections::BTreeMap;
 
-/// The limits of one node, in bytes.
+/// A node's disk usage limits, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// What one container may have.
+    /// Maximum disk usage of one container.
     pub container_bytes: u64,
-    /// What should stay free.
+    /// Disk space to keep free.
     pub reserve_bytes: u64,
 }
 
-/// What one look at the disk has found.
+/// The result of one disk usage scan.
 #[derive(Debug)]
 pub struct Look<Container> {
-    /// The disk's free space.
     pub free_bytes: u64,
-    /// What each container has written.
+    /// Bytes that each container has written outside its volumes.
     pub written_bytes: BTreeMap<Container, u64>,
 }
 
 impl Rules {
-    /// Whether so much was written since the last look that the containers should be measured again.
+    /// Whether free space has dropped enough since the last scan to measure the containers again.
     pub fn is_worth_a_look(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
         let step = (self.container_bytes.min(self.reserve_bytes) / 8).max(1 << 20);
         free_bytes_then.saturating_sub(free_bytes) >= step
     }
 
-    /// The containers that must end, each with the reason for its user.
+    /// Returns the containers to kill, each with a user-facing reason.
     pub fn offenders<'l, C: Ord>(&self, before: &Look<C>, now: &'l Look<C>) -> Vec<(&'l C, String)> {
         let reason = |container: &'l C, why: &str| {
             let mib = now.written_bytes[container].div_ceil(1 << 20);
             (
                 container,
                 format!(
-                    "killed, because it has written {mib} MiB outside of its volumes, and {why}; give it a volume"
+                    "killed after writing {mib} MiB outside its volumes: {why}; use a volume for this data"
                 ),
             )
         };
-        let limit = format!("its node allows {} MiB (`limits.container_files`)", self.container_bytes >> 20);
+        let limit = format!("the node's limit is {} MiB (`limits.container_files`)", self.container_bytes >> 20);
         let above = now.written_bytes.iter().filter(|(_, bytes)| **bytes > self.container_bytes);
         let mut offenders: Vec<_> = above.map(|(container, _)| reason(container, &limit)).collect();
-        // One that was above the limit before couldn't be ended, and makes no room.
+        // A container that was already over the limit at the previous scan could not be killed, and frees no
+        // space.
         let is_stuck =
             |one: &C| before.written_bytes.get(one).is_some_and(|bytes| *bytes > self.container_bytes);
         if offenders.iter().all(|(one, _)| is_stuck(one)) {
@@ -51,7 +52,8 @@ impl Rules {
         offenders
     }
 
-    /// The large container that grows fastest, if half of the reserve is gone. Nobody is blamed if something else fills the disk.
+    /// Returns the fastest-growing large container once half of the disk reserve is used up. Returns `None`
+    /// if something other than large containers is filling the disk.
     fn filling<'l, C: Ord>(&self, before: &Look<C>, now: &'l Look<C>) -> Option<&'l C> {
         let grown =
             |one: &C| now.written_bytes[one].saturating_sub(*before.written_bytes.get(one).unwrap_or(&0));
@@ -63,19 +65,21 @@ impl Rules {
     }
 }
 
-/// Whether a node is short of disk space. Pressure begins below the reserve, and ends only a quarter above it, so that it doesn't flap.
+/// Whether the node is under disk pressure. Pressure starts below the reserve and, to avoid flapping, ends
+/// only 25% above it.
 pub fn is_under_pressure(was_under_pressure: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
     let margin_bytes = if was_under_pressure { reserve_bytes / 4 } else { 0 };
     free_bytes < reserve_bytes.saturating_add(margin_bytes)
 }
 
-/// How large the ballast file should be: disk space that the agent holds, and gives up so that a task can leave a full disk.
-/// `None`: it stays as it is.
+/// Returns the desired size of the ballast file, or `None` to leave it unchanged. The agent holds this disk
+/// space and releases it so that a task can migrate off a full disk.
 pub fn ballast_bytes(is_task_leaving: bool, free_bytes: u64, reserve_bytes: u64) -> Option<u64> {
     if is_task_leaving && free_bytes < reserve_bytes {
         return Some(0);
     }
-    // No more than the margin, and only if that is free: creating the file must not cause pressure.
+    // Use at most the pressure margin, and only if it is free: creating the file must not cause disk
+    // pressure.
     (!is_under_pressure(true, free_bytes, reserve_bytes)).then_some((reserve_bytes / 4).min(64 << 20))
 }
 
@@ -108,12 +112,12 @@ mod tests {
             |free_bytes, [a, b]: [u64; 2]| Look { free_bytes, written_bytes: [('a', a), ('b', b)].into() };
         let ended =
             |before, now| rules.offenders(&before, &now).iter().map(|(one, _)| *one).collect::<String>();
-        assert_eq!(ended(look(4, [90, 20]), look(3, [91, 20])), "", "it adds little to a disk that was full");
-        assert_eq!(ended(look(50, [101, 20]), look(4, [101, 66])), "ab", "the first can't be ended");
+        assert_eq!(ended(look(4, [90, 20]), look(3, [91, 20])), "", "small growth on an already full disk");
+        assert_eq!(ended(look(50, [101, 20]), look(4, [101, 66])), "ab", "the first container can't be killed");
         for (case, now, expected) in [
             ("at the limit", look(40, [100, 20]), ""),
             ("above the limit", look(39, [101, 20]), "a"),
-            ("one makes room enough", look(0, [101, 59]), "a"),
+            ("killing one frees enough space", look(0, [101, 59]), "a"),
             ("the smaller one fills the disk", look(4, [91, 65]), "b"),
             ("half of the reserve is left", look(5, [90, 65]), ""),
             ("something else fills the disk", look(0, [91, 21]), ""),

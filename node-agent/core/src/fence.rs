@@ -1,38 +1,37 @@
-//! How long containers may run without news from a leader.
+//! Lease rules: how long containers may run without contact with a leader.
 //!
-//! A task that restarts elsewhere when its node is lost runs here under a
-//! lease. The leader declares a node lost only after a time that is longer
-//! than the lease, counted from the last heartbeat that it acknowledged; the
-//! lease is counted from when that heartbeat was *sent*. So the lease has
-//! always ended, and the shim has frozen the container, before another node
-//! may start it.
+//! A task that is rescheduled when its node is lost runs under a lease. The leader declares a node lost only
+//! after a timeout longer than the lease, counted from the last heartbeat that it acknowledged. The lease is
+//! counted from when that heartbeat was *sent*. So the lease always expires, and the shim freezes the
+//! container, before another node may start the task.
 //!
-//! When all schedulers are gone, nothing can be started anywhere, and
-//! containers must not notice. An agent that hears from no leader therefore
-//! asks the other agents before its lease runs out. If more than half of all
-//! nodes, itself included, answer and none of them has heard from a leader for
-//! three quarters of a lease, there is no leader, and the lease is renewed.
-//! This is safe because a leader declares nodes lost only after it has heard
-//! from at least half of them for longer than a lease, with no gap of half a
-//! lease: one of those is among any more than half, and says so. A lease that
-//! has run out is renewed by a leader only: the task may run elsewhere.
+//! When all schedulers are down, nothing can be rescheduled, and containers must keep running. An agent
+//! without a leader therefore queries the other agents before its lease expires. If more than half of all
+//! nodes (itself included) respond, and none has heard from a leader for three quarters of a lease, there is
+//! no leader and the agent renews its own lease.
+//!
+//! Self-renewal is safe because a leader declares nodes lost only after it has been in contact with at least
+//! half of them for longer than a lease, with no gap of half a lease. Any majority includes one of those
+//! nodes, which reports that contact. Only a leader can renew an expired lease, because the task may already
+//! run elsewhere.
 
 use std::time::Duration;
 
-/// When a lease ends, by the clock of `sent_ms`: when the last acknowledged heartbeat was sent.
+/// Returns when a lease expires, on the same clock as `sent_ms`, the send time of the last acknowledged
+/// heartbeat.
 pub fn ends_ms(lease: Duration, sent_ms: u64) -> u64 {
     sent_ms.saturating_add(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Whether it is time to ask the other nodes.
+/// Whether the lease is in its last quarter, when the agent must query the other nodes about the leader.
 pub fn is_doubtful(lease: Duration, remaining: Duration) -> bool {
     !remaining.is_zero() && remaining <= lease / 4
 }
 
-/// Whether there is no leader, as far as the other nodes know.
+/// Whether the other nodes' responses show that the cluster has no leader.
 ///
-/// `answers` holds one entry per *other* node: none if it didn't answer, else
-/// how long ago it last heard from a leader, if it ever did.
+/// `answers` has one entry per *other* node: `None` if the node didn't respond, otherwise the time since its
+/// last contact with a leader, if it ever had one.
 pub fn is_outage(lease: Duration, answers: &[Option<Option<Duration>>]) -> bool {
     let all = answers.len() + 1;
     let reached = answers.iter().flatten().count() + 1;

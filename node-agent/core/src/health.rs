@@ -1,37 +1,37 @@
-//! Whether a container works, by what its probes have said since it began to run.
+//! Derives a container's health from its probe results since it started.
 //!
 //! ```text
-//! (begins) --success--> ready <--success-- failed too often
-//!     |                   '-------------------^   '--> it is started anew
-//!     '--as many failures as the probe allows, once its time to start is over-----^
+//! (start) --success--> ready <--success-- failure threshold reached
+//!     |                  '-------------------^   '--> restart
+//!     '--failureThreshold failures after startPeriod--^
 //! ```
 //!
-//! One probe answers two questions: whether the container can serve, and whether it has to be started anew. A user who wants
-//! two answers gives it a second probe, `live`, which then decides about the second question alone.
+//! A single probe decides both readiness (whether the container can serve requests) and liveness (whether it
+//! must be restarted). If the container also has a `livenessProbe`, that probe alone decides liveness.
 
 use dray_model::health::{Health, Probe};
 use dray_model::spec::Container;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How soon a container that has just begun is asked again, at first.
+/// Initial probe interval for a container that has just started.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
-/// What follows from the answers of a container.
+/// A container's health, as derived from its probe results.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Standing {
-    /// The container can serve requests. One without probes always can.
+    /// The container can serve requests. A container without probes is always ready.
     #[default]
     Ready,
     /// The container runs, but can't serve requests now.
     Unready {
-        /// Why, for a person.
+        /// Human-readable reason.
         why: String,
     },
-    /// The container has failed too often: it has to be stopped and started again.
+    /// The container has reached its failure threshold and must be restarted.
     Ill {
-        /// Why, for a person.
+        /// Human-readable reason.
         why: String,
     },
 }
@@ -39,7 +39,7 @@ pub enum Standing {
 /// The probes of a container, from its manifest or its image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Probes {
-    /// Whether it can serve.
+    /// The readiness probe.
     pub ready: Option<Probe>,
     /// The liveness probe. Without one, `ready` also decides about restarts, unless `readiness_only` is set.
     pub live: Option<Probe>,
@@ -62,59 +62,60 @@ impl Probes {
     }
 }
 
-/// Which of a container's probes.
+/// Distinguishes the readiness probe from the liveness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// The probe that says whether the container can serve requests.
+    /// Decides whether the container can serve requests.
     Ready,
-    /// The probe that says whether the container has to be started again.
+    /// Decides whether the container must be restarted.
     Live,
 }
 
-/// A wrong answer, or none.
+/// A probe that failed or got no response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What went wrong, in words that are the same each time: `HTTP 503 from :8080/healthz`.
+    /// Description that is identical for repeats of the same failure, such as `HTTP 503 from :8080/healthz`.
     pub what: String,
-    /// What a command has printed, or empty. It may be another text each time, and isn't news then.
+    /// Output of an exec probe, or empty. A change in output alone doesn't count as a new failure reason.
     pub said: String,
 }
 
-/// What one probe has come to.
+/// The accumulated results of one probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
-    /// Whether it has ever succeeded.
+    /// Whether the probe has ever succeeded.
     pub succeeded: bool,
-    /// How often it has failed since, one after the other. What doesn't count isn't counted.
+    /// Number of consecutive failures, excluding those in the start period before the first success.
     pub failures: u32,
-    /// The last failure, unless it has succeeded since.
+    /// The latest failure. Cleared by a success.
     pub failure: Option<Failure>,
 }
 
-/// What all probes of a container have come to since it began to run.
+/// The results of all of a container's probes since it started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkup {
-    /// When the container began to run, in Unix milliseconds.
+    /// When the container started, in Unix milliseconds.
     pub since_ms: u64,
-    /// Of [`Probes::ready`].
+    /// State of the readiness probe, [`Probes::ready`].
     pub ready: Count,
-    /// Of [`Probes::live`].
+    /// State of the liveness probe, [`Probes::live`].
     pub live: Count,
 }
 
-/// What is known of a container's health. It outlives the agent, and moves along with the container.
+/// A container's persisted health. Survives agent restarts and migrates with the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// What the probes have said.
     pub checkup: Checkup,
-    /// What follows from that.
+    /// The health status derived from the probe results.
     pub standing: Standing,
-    /// Whether this is a sidecar that has failed its probe and restarts by itself. Its task is then only unready.
+    /// Whether the container is an unhealthy sidecar that restarts on its own, which only makes its task
+    /// unready.
     pub restarts_alone: bool,
 }
 
 impl Record {
-    /// `separately`: the container is a sidecar that can restart without its task.
+    /// Creates a record from probe results. `separately` means that the container is a sidecar that can
+    /// restart without its task.
     pub fn new(checkup: &Checkup, probes: &Probes, separately: bool) -> Record {
         let (standing, restarts_alone) = match checkup.standing(probes) {
             Standing::Ill { why } if separately => (Standing::Unready { why }, true),
@@ -127,7 +128,7 @@ impl Record {
 }
 
 impl Standing {
-    /// Whether the container has to be started anew.
+    /// Whether the container must be restarted.
     pub fn is_ill(&self) -> bool {
         match self {
             Standing::Ill { .. } => true,
@@ -135,7 +136,7 @@ impl Standing {
         }
     }
 
-    /// Why the container can't serve; `None` if it can.
+    /// Returns why the container is not ready, or `None` if it is ready.
     pub fn why_not(&self) -> Option<&str> {
         match self {
             Standing::Ready => None,
@@ -145,7 +146,7 @@ impl Standing {
 }
 
 impl Probes {
-    /// The probe in a role.
+    /// Returns the probe of the given kind, if the container has one.
     pub fn of(&self, role: Role) -> Option<&Probe> {
         match role {
             Role::Ready => self.ready.as_ref(),
@@ -155,18 +156,19 @@ impl Probes {
 }
 
 impl Checkup {
-    /// Of a container that begins to run.
+    /// Creates empty results for a container that has just started.
     pub fn begin(since_ms: u64) -> Checkup {
         Checkup { since_ms, ..Checkup::default() }
     }
 
-    /// Of a container that has run for a while, and of which nothing is known.
+    /// Creates results for an already running container with no recorded health. Assumes that its probes have
+    /// succeeded.
     pub fn resume(since_ms: u64) -> Checkup {
         let count = Count { succeeded: true, ..Count::default() };
         Checkup { since_ms, ready: count.clone(), live: count }
     }
 
-    /// What a probe has come to.
+    /// Returns the state of the probe of the given kind.
     pub fn of(&self, role: Role) -> &Count {
         match role {
             Role::Ready => &self.ready,
@@ -174,7 +176,7 @@ impl Checkup {
         }
     }
 
-    /// Takes in the answer to a probe.
+    /// Records the result of one probe attempt.
     pub fn hear(&mut self, role: Role, probe: &Probe, answer: Result<(), Failure>, now_ms: u64) {
         let starts = self.ran(now_ms) < probe.start_period;
         let count = match role {
@@ -194,7 +196,7 @@ impl Checkup {
         }
     }
 
-    /// What follows for the container.
+    /// Derives the container's health status from the results.
     pub fn standing(&self, probes: &Probes) -> Standing {
         let role = if probes.live.is_some() || probes.readiness_only { Role::Live } else { Role::Ready };
         if let Some(probe) = probes.of(role).filter(|probe| self.of(role).failures >= probe.failure_threshold)
@@ -216,14 +218,14 @@ impl Checkup {
             Role::Live => "liveness",
         };
         match &self.of(role).failure {
-            None => format!("{name}: no answer yet"),
+            None => format!("{name}: no result yet"),
             Some(Failure { what, said }) if said.is_empty() => format!("{name}: {what}"),
             Some(Failure { what, said }) => format!("{name}: {what}: {said}"),
         }
     }
 
-    /// How long after a question the next one is asked. A container that still starts is asked sooner, so that it is ready
-    /// soon after it can serve.
+    /// Returns the delay until the next probe attempt. A starting container is probed more often, so that it
+    /// is marked ready soon after it can serve.
     pub fn pause(&self, role: Role, probe: &Probe, now_ms: u64) -> Duration {
         let ran = self.ran(now_ms);
         if self.of(role).succeeded || ran >= probe.start_period {
@@ -232,7 +234,6 @@ impl Checkup {
         (ran / 4).max(FIRST_PAUSE).min(probe.interval)
     }
 
-    /// How long the container has run.
     fn ran(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.saturating_sub(self.since_ms))
     }
@@ -243,7 +244,8 @@ mod tests {
     use super::*;
     use dray_model::health::Check;
 
-    /// Answers, one every ten seconds: `.` is a success, `x` a failure. After each: `r`eady, `u`nready or `i`ll.
+    /// Records one probe result every ten seconds (`.` for success, `x` for failure) and checks the status
+    /// after each: `r` for ready, `u` for unready, `i` for unhealthy.
     fn check(probes: &Probes, role: Role, answers: &str, expected: &str) {
         let mut checkup = Checkup::begin(0);
         let standings = answers.chars().zip(1..).map(|(answer, nth)| {
@@ -272,7 +274,7 @@ mod tests {
             ("xx.", "uur"),
             (".xx.xx.", "rrrrrrr"),
             (".xxx", "rrri"),
-            // What begins may fail for a minute.
+            // Failures during the one-minute start period don't count.
             ("xxxxxxxx", "uuuuuuui"),
         ] {
             check(&probes, Role::Ready, answers, expected);
@@ -293,7 +295,7 @@ mod tests {
         let probes = Probes { ready: probe(0), live: None, readiness_only: false };
         let probe = probes.ready.clone().unwrap();
         let mut checkup = Checkup::begin(0);
-        assert_eq!(checkup.standing(&probes).why_not(), Some("readiness: no answer yet"));
+        assert_eq!(checkup.standing(&probes).why_not(), Some("readiness: no result yet"));
         for said in ["12:00 no route", "12:01 no route"] {
             let failure = Failure { what: "pg_isready exited with code 2".into(), said: said.into() };
             checkup.hear(Role::Ready, &probe, Err(failure), 1);

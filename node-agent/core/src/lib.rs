@@ -1,15 +1,14 @@
-//! One node's decisions: what to do next for every container, given what the
-//! scheduler assigned and what is there.
+//! The node agent's decision logic: computes the next action for every container from the scheduler's
+//! assignment and the observed state.
 //!
 //! ```text
 //! Assignment + Observed --reconcile--> Actions --worker--> Events --observe--> Observed
-//!                       --report-----> what the scheduler is told
+//!                       --report-----> status reports to the scheduler
 //! ```
 //!
-//! The rule that everything serves: **an instance may run only while the
-//! assignment lists its task at its epoch, wanted to run.** A frozen source
-//! thaws and a held target is released by that rule alone, whatever else was
-//! heard or missed.
+//! The central invariant: **an instance may run only while the assignment lists its task at the instance's
+//! epoch with the desired state `Run`.** This rule alone decides when a frozen source is thawed and a held
+//! target is released, regardless of which other messages were received or lost.
 //!
 //! No I/O, no clock, no randomness.
 

@@ -1,9 +1,9 @@
-//! What this node has of each instance, and how events change it.
+//! The observed state of each instance on this node, and the events that change it.
 //!
 //! ```text
 //! owner:   Starting -> Running <-> Stopping -> Exited -> Removing -> (gone)
 //!             |-> Failed              Exited | Failed -> Starting (again)
-//! taken:   Running -> Copying -> Freezing -> Running | Frozen
+//! checkpt: Running -> Copying -> Freezing -> Running | Frozen
 //! source:  Running -> Copying -> Freezing -> Frozen -> Thawing -> Running
 //!             ^----------'            |-> Running    '-> Removing -> (gone)
 //!                                     '-> Lending -> Removing -> (gone)
@@ -12,8 +12,8 @@
 //! adopted: Silent -> any of these
 //! ```
 //!
-//! A stage whose name ends in `-ing` (but `Running` and `Waiting`) has a
-//! worker, and only its event ends it.
+//! In a stage whose name ends in `-ing` (except `Running`, `Waiting` and `Lending`), a worker is operating on
+//! the instance, and only that worker's event ends the stage.
 
 use crate::backoff::{is_restarted, restart_at_ms};
 use crate::health::Standing;
@@ -26,46 +26,44 @@ use dray_model::migration::{Figures, Step};
 use dray_model::task::{ContainerStatus, Exit};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All instances of the node.
+/// The observed state of all instances on the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// By id.
     pub instances: BTreeMap<InstanceId, Instance>,
 }
 
-/// One container, or what there is of it.
+/// The observed state of one instance: a task at one epoch on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
-    /// Where it stands.
     pub stage: Stage,
-    /// When it entered the stage, in Unix milliseconds.
+    /// When the instance entered its current stage, in Unix milliseconds.
     pub since_ms: u64,
-    /// How often its container was started again here.
+    /// Number of times the container has been restarted.
     pub restarts: u32,
-    /// How many of its ends came one after the other without a stable run.
+    /// Number of consecutive exits without a stable run. Determines the restart backoff.
     pub ends_in_a_row: u32,
-    /// How its container last ended.
     pub last_exit: Option<Exit>,
-    /// Why it isn't running, for a person.
+    /// Human-readable reason why the instance isn't running.
     pub message: String,
-    /// The migration it takes part in.
+    /// The migration that the instance takes part in, as source or target.
     pub part: Option<Part>,
-    /// The checkpoint that is or was last taken of it.
+    /// The current or most recent checkpoint of the instance.
     pub capture: Option<Capture>,
-    /// Whether its container has run at this epoch: from then on it is started from its image.
+    /// Whether the container has run at this epoch. If so, it restarts from its image and not from a
+    /// checkpoint.
     pub has_run: bool,
-    /// Whether its worker was told to give up.
+    /// Whether the instance's worker has been asked to cancel.
     pub cancelled: bool,
-    /// Whether its container is frozen because a user wants that. Its stage stays [`Stage::Running`].
+    /// Whether a user has paused the container. The stage stays [`Stage::Running`] while it is paused.
     pub pause: Pause,
-    /// Whether its container has ended since it last ran.
+    /// Whether the container has exited since it last ran.
     pub ended: bool,
-    /// Whether it was restored and its memory is still being filled in. It
-    /// runs, but can't be a source.
+    /// Whether the memory of a restored container is still being filled in. The container runs, but can't be
+    /// migrated yet.
     pub filling: bool,
-    /// What its probes say of its container.
+    /// The container's health according to its probes.
     pub health: Standing,
-    /// Each container, if the task has several.
+    /// Per-container status, for a multi-container task.
     pub containers: Vec<ContainerStatus>,
     /// The sidecars that must be stopped or restarted, by name.
     pub sidecar_needs: BTreeMap<String, SidecarNeed>,
@@ -73,7 +71,7 @@ pub struct Instance {
     pub sidecar_busy: bool,
 }
 
-/// Whether a container is frozen because a user has paused its task.
+/// Whether a container is frozen because a user paused its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pause {
     /// The container isn't paused.
@@ -86,72 +84,71 @@ pub enum Pause {
     Ending,
 }
 
-/// An instance's part in a migration.
+/// The local state of a migration in which an instance is the source or the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// The migration.
     pub migration: MigrationId,
-    /// Why this side can't go on.
+    /// Why the migration failed on this node.
     pub failure: Option<String>,
-    /// Source: whether it could be frozen within its budget by now.
+    /// Source only: whether the task could now be frozen within its downtime budget.
     pub converged: bool,
-    /// What was measured so far.
+    /// Migration statistics collected so far.
     pub figures: Figures,
 }
 
-/// A checkpoint that is taken of an instance.
+/// The local state of a checkpoint of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Capture {
-    /// The checkpoint.
     pub checkpoint: CheckpointName,
-    /// What came of it, once that is known: the file, or why there is none.
+    /// The checkpoint file or an error message. `None` while the checkpoint is in progress.
     pub outcome: Option<Result<(CheckpointFile, CheckpointFigures), String>>,
 }
 
-/// Where an instance stands.
+/// The lifecycle stage of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Image, root file system, network and process are being made.
+    /// The image, root file system, network and process are being set up.
     Starting,
-    /// Its container runs.
     Running,
-    /// It was asked to end and will be killed after its grace.
+    /// The container has been sent its stop signal and is killed after the grace period.
     Stopping,
-    /// Its container ended; directories are left.
+    /// The container has exited. Its directories still exist.
     Exited,
-    /// It couldn't be started; the message says why.
+    /// The container failed to start. The instance's message has the reason.
     Failed,
-    /// Source: it runs, and is being copied, to a node or a file.
+    /// Source: the running container is being copied to another node or to a checkpoint file.
     Copying,
-    /// Source: it is frozen, and is being dumped and sent or written.
+    /// Source: the container is frozen and is being dumped to another node or to a checkpoint file.
     Freezing,
-    /// Source: it is frozen until the log has decided; also if a checkpoint was taken after which it is to stop.
+    /// Source: the container stays frozen until the migration is committed or aborted. Also follows a
+    /// checkpoint after which the task is to stop.
     Frozen,
-    /// An earlier agent has left it, and its shim doesn't answer yet: nothing is known of it, and nothing is done to it.
+    /// The instance was adopted from a previous agent and its shim hasn't responded yet. Its state is
+    /// unknown, so it is left alone.
     Silent,
-    /// Source: it is the target's, frozen here for good, and memory that the
-    /// target lacks is fetched from it.
+    /// Source: the target now owns the task. The container stays frozen here and serves the memory pages that
+    /// the target still lacks.
     Lending,
-    /// Source: it is being set running again.
+    /// Source: the container is being thawed.
     Thawing,
-    /// Target: everything but the process is being made.
+    /// Target: everything except the process is being set up.
     Preparing,
-    /// Target: it waits for the source's stream.
+    /// Target: waiting for the source's stream.
     Waiting,
-    /// Target: the stream arrives and CRIU restores.
+    /// Target: the stream is being received and CRIU is restoring the container.
     Restoring,
-    /// Target: restored, and held until the log has decided.
+    /// Target: the container is restored and stays frozen until the migration is committed or aborted.
     Held,
-    /// Target: it is being set running.
+    /// Target: the restored container is being resumed.
     Releasing,
-    /// Target: it can't take part; the part's failure says why.
+    /// Target: the migration failed on this node. [`Part::failure`] has the reason.
     Broken,
-    /// Everything of it is being removed.
+    /// The instance and all of its resources are being removed.
     Removing,
 }
 
 impl Stage {
-    /// Whether a worker is at it.
+    /// Whether a worker is operating on the instance in this stage.
     pub fn is_busy(self) -> bool {
         match self {
             Stage::Starting
@@ -176,127 +173,116 @@ impl Stage {
     }
 }
 
-/// What a worker, a shim or the peer says.
+/// A change to an instance, reported by a worker, a shim or the migration peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Its container runs.
+    /// The container is running.
     Started,
-    /// Its container has other limits now, or still the old ones: then the message says why.
+    /// An in-place update of the container's limits has succeeded or failed.
     Adjusted {
-        /// For a person; empty if it has them.
+        /// Why the update failed. Empty on success.
         message: String,
     },
-    /// The health probes of the container have come to another result. The first result is sent before [`Event::Started`]: so a
-    /// container isn't taken for ready before it was asked.
+    /// The container's health status changed. The first status is sent before [`Event::Started`], so that a
+    /// container isn't considered ready before it has been probed.
     Examined(Standing),
-    /// It couldn't be started.
+    /// The container failed to start.
     StartFailed {
-        /// Why, for a person.
         message: String,
     },
-    /// An init container has failed. That counts as an end of the task.
+    /// An init container failed. Counts as an exit of the task.
     InitFailed(Cause),
-    /// Its container ended.
+    /// The container exited.
     Exited {
-        /// How.
         exit: Exit,
-        /// Whether its run was long enough to count ends anew.
+        /// Whether the container ran long enough to reset its restart backoff.
         stable: bool,
-        /// Why, for a person, if that can't be seen from the exit.
+        /// Human-readable cause, if the exit status doesn't show it.
         reason: Option<String>,
     },
-    /// The worker that was to pause or unpause the container is done.
+    /// The worker finished pausing or unpausing the container.
     PauseChanged {
         /// Whether the container is paused now.
         paused: bool,
-        /// Why the worker has failed, for a person.
+        /// The worker's error message, if it failed.
         failure: Option<String>,
     },
-    /// The worker that was to stop or start a sidecar is done, whether it succeeded or not.
+    /// The worker finished stopping or starting a sidecar, successfully or not.
     SidecarHandled,
-    /// It could neither be asked to end nor be killed: it is removed, which ends it by all means.
+    /// The container could be neither signaled nor killed. The instance is then removed, which terminates it
+    /// by force.
     StopFailed {
-        /// Why, for a person.
         message: String,
     },
-    /// Target: everything but the process is there.
+    /// Target: everything except the process is set up.
     Prepared,
-    /// Target: the source's stream began.
+    /// Target: the source's stream has started.
     Receiving,
-    /// Target: restored and held.
+    /// Target: the container is restored and held frozen.
     Restored {
-        /// What was done.
+        /// The steps performed, for the migration statistics.
         steps: Vec<Step>,
     },
     /// Target: preparing, receiving or restoring failed.
     Broken {
-        /// Why, for a person.
         message: String,
     },
-    /// Target: it runs.
+    /// Target: the restored container is running.
     Released {
-        /// What was done.
+        /// The steps performed, for the migration statistics.
         steps: Vec<Step>,
-        /// From the freeze on the source to the resume here, in µs.
+        /// Time from the freeze on the source to the resume on this node, in µs.
         freeze_us: u64,
     },
-    /// Target: its memory begins to be filled in.
+    /// Target: the pager has started to fill in the container's memory.
     Filling,
-    /// Target: all its memory is there. May come before it runs.
+    /// Target: all of the container's memory is present. May arrive before the container runs.
     Filled,
-    /// Source: it could be frozen within its budget.
+    /// Source: the task could now be frozen within its downtime budget.
     Converged,
-    /// Source: it is frozen, and the dump goes on.
+    /// Source: the container is frozen and the dump is in progress.
     Froze,
-    /// Source: everything was sent; it is frozen.
+    /// Source: all state has been sent. The container is still frozen.
     Sent {
-        /// What was measured.
         figures: Figures,
     },
-    /// Source: it could not be dumped or sent.
+    /// Source: dumping or sending the container failed.
     SendFailed {
-        /// Why, for a person.
         message: String,
-        /// Whether it is left frozen.
+        /// Whether the container was left frozen.
         frozen: bool,
-        /// What was measured until then.
+        /// Statistics collected up to the failure.
         figures: Figures,
     },
-    /// A checkpoint was taken, and its file is on the disk.
+    /// A checkpoint is complete and its file is on disk.
     Captured {
-        /// The file.
         file: CheckpointFile,
-        /// What was measured.
         figures: CheckpointFigures,
-        /// Whether it is left frozen.
+        /// Whether the container was left frozen.
         frozen: bool,
     },
-    /// A checkpoint could not be taken.
+    /// Taking a checkpoint failed.
     CaptureFailed {
-        /// Why, for a person.
         message: String,
-        /// Whether it is left frozen.
+        /// Whether the container was left frozen.
         frozen: bool,
     },
-    /// Source: it runs again.
+    /// Source: the container is running again.
     Thawed,
-    /// Source: it could not be set running again; it is frozen as before, and
-    /// tried again.
+    /// Source: thawing failed. The container stays frozen and the thaw is retried.
     ThawFailed {
-        /// Why, for a person.
         message: String,
     },
-    /// Nothing is left of it.
+    /// The instance has been removed completely.
     Removed,
-    /// Something is left of it; removing is tried again.
+    /// Removing the instance failed and will be retried.
     RemoveFailed {
-        /// What, for a person.
         message: String,
     },
 }
 
 impl Instance {
-    /// An instance in a stage, with nothing behind it.
+    /// Creates an instance in the given stage, with no history.
     pub fn new(stage: Stage, since_ms: u64) -> Instance {
         Instance {
             stage,
@@ -319,41 +305,43 @@ impl Instance {
         }
     }
 
-    /// Enters a stage.
+    /// Transitions to `stage` and clears any pending cancellation.
     pub fn enter(&mut self, stage: Stage, now_ms: u64) {
         self.stage = stage;
         self.since_ms = now_ms;
         self.cancelled = false;
     }
 
-    /// Whether an earlier agent may have frozen it for a migration without that being in the ledger.
+    /// Whether a previous agent may have frozen the instance for `migration` without a record in the
+    /// persisted assignment.
     pub(crate) fn may_be_frozen_for(&self, migration: &MigrationAssignment) -> bool {
         self.stage == Stage::Frozen && self.part.is_none() && migration.phase.is_transfer()
     }
 
-    /// Whether it is still to become what a checkpoint has of it: nothing of it has run yet.
+    /// Whether the instance must be restored from its task's checkpoint, because it has not run yet.
     pub(crate) fn is_to_be_restored(&self, task: &TaskAssignment) -> bool {
         task.restore.is_some() && !self.has_run
     }
 
-    /// Whether its container, which has ended, is started again. One that was ended because it was ill has failed, whatever
-    /// its exit code.
+    /// Whether the exited container should be restarted. A container that was stopped for being unhealthy
+    /// counts as failed, regardless of its exit code.
     pub(crate) fn is_started_again(&self, task: &TaskAssignment) -> bool {
         let policy = &task.template.restart;
         let may_retry = policy.retries.is_none_or(|most| self.restarts_of(task) < most);
-        // The end of a restore is none of the task's.
+        // An exit during a restore doesn't count as an exit of the task.
         self.is_to_be_restored(task)
             || self
                 .last_exit
                 .is_none_or(|exit| may_retry && is_restarted(policy, &exit, self.health.is_ill()))
     }
 
-    /// How often its container was started again. An agent that was restarted doesn't know that, but the scheduler does.
+    /// Returns the restart count. A restarted agent has lost its own count, so the scheduler's is used if it
+    /// is higher.
     pub(crate) fn restarts_of(&self, task: &TaskAssignment) -> u32 {
         self.restarts.max(task.restarts)
     }
 
-    /// When a container that has ended or failed is started again, in Unix milliseconds.
+    /// Returns when an exited or failed container is due to restart, in Unix milliseconds.
     pub(crate) fn retry_ms(&self, task: &TaskAssignment) -> u64 {
         restart_at_ms(&task.template.restart, self.ends_in_a_row, self.since_ms)
     }
@@ -365,14 +353,15 @@ impl Instance {
         }
     }
 
-    /// What comes first counts.
+    /// Records the checkpoint's outcome. The first outcome wins.
     fn capture_ended(&mut self, outcome: Result<(CheckpointFile, CheckpointFigures), String>) {
         if let Some(capture) = &mut self.capture {
             capture.outcome.get_or_insert(outcome);
         }
     }
 
-    /// Is left as its worker says, unless it has ended meanwhile.
+    /// Enters `Frozen` or `Running` as the worker reported, or `Exited` if the container exited in the
+    /// meantime.
     fn leave(&mut self, frozen: bool, now_ms: u64) {
         let left = if frozen { Stage::Frozen } else { Stage::Running };
         self.enter(if self.ended { Stage::Exited } else { left }, now_ms);
@@ -386,8 +375,7 @@ impl Instance {
 }
 
 impl Observed {
-    /// Takes in what happened to an instance. Events about instances that
-    /// are gone are late and change nothing.
+    /// Applies an event to an instance. Late events for removed instances are ignored.
     pub fn observe(&mut self, id: &InstanceId, event: Event, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         match event {
@@ -422,7 +410,7 @@ impl Observed {
                 instance.ends_in_a_row += 1;
                 instance.enter(Stage::Failed, now_ms);
             }
-            // Its end may have come meanwhile.
+            // The container may have exited in the meantime.
             Event::StopFailed { message } if instance.stage == Stage::Stopping => {
                 instance.message = message;
                 instance.enter(Stage::Failed, now_ms);
@@ -470,19 +458,21 @@ fn pause_changed(instance: &mut Instance, paused: bool, failure: Option<String>)
     }
 }
 
-/// It is held, unless it has ended since. Then another worker may be at it already.
+/// Marks a restored instance as held, unless its container has exited. In that case another worker may
+/// already be operating on it.
 fn restored(instance: &mut Instance, steps: Vec<Step>, now_ms: u64) {
     if matches!(instance.stage, Stage::Starting | Stage::Running | Stage::Removing) {
         return;
     }
     instance.add_figures(&Figures { steps, ..Figures::default() });
     if instance.ended {
-        instance.fail_part("the container ended".into());
+        instance.fail_part("the container exited".into());
     }
     instance.enter(if instance.ended { Stage::Exited } else { Stage::Held }, now_ms);
 }
 
-/// It was set running; it may have ended before its worker said so, and another be at it by now.
+/// Marks a thawed or released instance as running. The container may have exited before the worker reported,
+/// and another worker may already be operating on it.
 fn go_on(instance: &mut Instance, now_ms: u64) {
     instance.has_run = true;
     if !instance.ended {
@@ -497,12 +487,12 @@ fn run(instance: &mut Instance, now_ms: u64) {
     instance.enter(Stage::Running, now_ms);
 }
 
-/// An end may be heard of while a worker is busy with the instance; the
-/// worker then fails by itself, and its event is the one that counts.
+/// Records a container exit. If a worker is busy with the instance, the worker fails on its own, and the
+/// worker's event determines the next stage.
 fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<String>, now_ms: u64) {
     instance.last_exit = Some(exit);
     instance.ended = true;
-    // Its memory went with it.
+    // An exited container has no memory left to fill in.
     instance.filling = false;
     let ends = if stable { 0 } else { instance.ends_in_a_row };
     match instance.stage {
@@ -518,7 +508,7 @@ fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<
                 Standing::Ill { why } => why.clone(),
                 Standing::Ready | Standing::Unready { .. } => reason.unwrap_or_else(|| describe(&exit)),
             };
-            instance.fail_part("the container ended".into());
+            instance.fail_part("the container exited".into());
             instance.enter(Stage::Exited, now_ms);
         }
         Stage::Starting
@@ -541,12 +531,14 @@ fn init_failed(instance: &mut Instance, cause: &Cause, now_ms: u64) {
     exited(instance, (cause.exit, false), Some(cause.to_string()), now_ms);
 }
 
-/// One run of a container: an instance, and how often its container was started again before.
+/// Identifies one run of a container by its instance and restart count.
 pub type Run = (InstanceId, u32);
 
-/// The containers that are asked: those that this node owns and that run. While a container is copied for a move or a
-/// checkpoint, nobody asks it: it may be slowed down, and a command of a probe would be in the way. Neither is it asked while
-/// memory is still being filled in, while it is paused, or while one of its sidecars restarts.
+/// Returns the containers to probe: those that this node owns and that are running.
+///
+/// A container is not probed while it is being copied for a migration or checkpoint, because it may be
+/// throttled and an exec probe would block the dump. Probes are also suspended while its memory is being
+/// filled in, while it is paused, and while one of its sidecars restarts.
 pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
     let is_owned = |id: &InstanceId| {
         let task = assignment.tasks.get(&id.task);
@@ -560,7 +552,7 @@ pub fn examined(assignment: &Assignment, observed: &Observed) -> BTreeSet<Run> {
 }
 
 impl Instance {
-    /// Takes in the present state of the containers. A container keeps its last exit when it is started again.
+    /// Updates the per-container statuses. A restarted container keeps its last exit status.
     pub fn see_containers(&mut self, mut now: Vec<ContainerStatus>) {
         for (now, before) in now.iter_mut().zip(&self.containers) {
             now.last_exit = now.last_exit.or(before.last_exit);

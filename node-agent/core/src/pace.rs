@@ -1,29 +1,27 @@
-//! How fast bytes may be sent: a token bucket over instants that the caller
-//! gives.
+//! Bandwidth limiting with a token bucket. The caller supplies the current time.
 //!
-//! It counts when the line is free again (a *theoretical arrival time*, as in
-//! ITU-T I.371's generic cell rate algorithm), so that it needs no timer.
+//! The bucket tracks when the link is next free (the *theoretical arrival time* of ITU-T I.371's generic cell
+//! rate algorithm), so it needs no timer.
 
-/// The longest burst after a pause, in µs of the rate.
+/// Maximum burst after an idle period, in µs of sending at the full rate.
 const BURST_US: u64 = 20_000;
 
-/// One limit. Take from several for limits that hold together.
+/// A single bandwidth limit. To enforce several limits together, take from each of them.
 #[derive(Debug, Clone, Default)]
 pub struct Pace {
-    /// Bytes per second; no limit if not set.
+    /// Bytes per second, or `None` for unlimited.
     rate: Option<u64>,
-    /// When all that was taken will have been sent, in µs.
+    /// When all bytes reserved so far will have been sent, in µs.
     free_at_us: u64,
 }
 
 impl Pace {
-    /// A limit in bytes per second, or none.
+    /// Creates a limit of `rate` bytes per second. `None` or zero means unlimited.
     pub fn new(rate: Option<u64>) -> Pace {
         Pace { rate: rate.filter(|rate| *rate > 0), free_at_us: 0 }
     }
 
-    /// Takes leave to send `bytes`; says how many µs to wait before they are
-    /// sent.
+    /// Reserves `bytes` and returns how many µs to wait before sending them.
     pub fn take(&mut self, bytes: u64, now_us: u64) -> u64 {
         let Some(rate) = self.rate else { return 0 };
         let begins_us = self.free_at_us.max(now_us.saturating_sub(BURST_US));
@@ -41,7 +39,7 @@ mod tests {
     #[test]
     fn a_burst_then_the_rate() {
         let mut pace = Pace::new(Some(1_000_000));
-        // 10 kB are 10 ms; 20 ms are free.
+        // 10 kB take 10 ms, and the burst covers the first 20 ms.
         let waits: Vec<u64> = (0..5).map(|_| pace.take(10_000, 1_000_000)).collect();
         assert_eq!(waits, [0, 0, 0, 10_000, 20_000]);
         assert_eq!(pace.take(10_000, 2_000_000), 0);
@@ -68,7 +66,7 @@ mod tests {
                 sent.push((now, bytes));
             }
             let (first, last) = (sent[0].0, sent[sent.len() - 1].0);
-            // The last chunk is still on its way at its own instant.
+            // The last chunk is still in flight at its own timestamp.
             let before_last: u64 = sent[..sent.len() - 1].iter().map(|(_, bytes)| bytes).sum();
             let allowed = u128::from(rate) * u128::from(last - first + BURST_US) / 1_000_000 + sent.len() as u128 * u128::from(rate / 1_000_000 + 1);
             prop_assert!(u128::from(before_last) <= allowed, "{before_last} > {allowed}");

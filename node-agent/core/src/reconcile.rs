@@ -1,4 +1,5 @@
-//! What to do next. Pure: call as often as you like.
+//! Compares the assignment with the observed state and decides the next action for each instance. Pure, so
+//! safe to call at any time.
 
 use crate::health::Standing;
 use crate::observed::{Capture, Instance, Observed, Part, Pause, Stage};
@@ -10,72 +11,71 @@ use dray_model::task::Desired;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// One piece of work for a worker. Each is safe to repeat.
+/// An operation that a worker performs on an instance. Every action is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Make the container and run it; remove first what is left of an
-    /// earlier run.
+    /// Create and start the container, after removing any leftovers of an earlier run.
     Start(TaskAssignment),
-    /// Ask the container to end, and kill it after the grace.
+    /// Send the stop signal, and kill the container after the grace period.
     Stop {
-        /// The stop signal's name; the image's if not set.
+        /// Name of the stop signal. Defaults to the image's.
         signal: Option<String>,
         /// How long to wait before killing.
         grace: Duration,
     },
-    /// Stop the sidecar of this name, while the rest of its task runs on.
+    /// Stop the named sidecar while the rest of its task keeps running.
     StopSidecar(String),
-    /// Restart the sidecar of this name, which has exited.
+    /// Restart the named sidecar, which has exited.
     StartSidecar(TaskAssignment, String),
-    /// Freeze the container, because a user wants that.
+    /// Freeze the container at a user's request.
     Pause,
     /// Thaw a paused container.
     Unpause,
-    /// Kill and remove everything of it.
+    /// Kill the container and remove all of the instance's resources.
     Remove,
-    /// Target: make everything but the process.
+    /// Target: set up everything except the process.
     Prepare(MigrationAssignment),
-    /// Source: copy, freeze, dump and send it.
+    /// Source: pre-copy, freeze and dump the task, and send it to the target.
     Send(MigrationAssignment),
-    /// Copy, freeze and dump it into a file.
+    /// Pre-copy, freeze and dump the task into a checkpoint file.
     Take(Box<CheckpointAssignment>),
-    /// Target: set it running.
+    /// Target: resume the restored container.
     Release,
-    /// Source: let the target have the rest of its memory, and what was sent
-    /// to it meanwhile; it stays frozen.
+    /// Source: keep the container frozen, serve its remaining memory to the target, and forward the packets
+    /// that arrived in the meantime.
     Lend,
-    /// Source: set it running again.
+    /// Source: resume the frozen container.
     Thaw,
-    /// Tell its worker to give up.
+    /// Ask the instance's worker to cancel its operation.
     Cancel,
 }
 
-/// What the assignment says of an instance.
+/// The desired state of an instance according to the assignment.
 #[derive(Debug, Clone, Copy)]
 enum Want<'a> {
-    /// It is the owner's, and may run.
+    /// This node owns the task, and the task should run.
     Run(&'a TaskAssignment, Option<Errand<'a>>),
-    /// It is the owner's, and is to end.
+    /// This node owns the task, and the task should stop.
     Stop(&'a TaskAssignment),
-    /// It may come to run here; the log hasn't decided.
+    /// This node is the target of a migration of the task that isn't committed yet.
     Hold(&'a MigrationAssignment),
-    /// It is the target's, which may still lack some of its memory.
+    /// The task has migrated away, but the target may still lack some of its memory.
     Lend,
-    /// It has no business here.
+    /// The instance should not exist on this node.
     Nothing,
 }
 
-/// What is to be done with a task that runs.
+/// A pending operation that dumps a running task.
 #[derive(Debug, Clone, Copy)]
 enum Errand<'a> {
-    /// It moves away.
+    /// Migrate the task to another node.
     Move(&'a MigrationAssignment),
-    /// A checkpoint is taken of it.
+    /// Take a checkpoint of the task.
     Take(&'a CheckpointAssignment),
 }
 
 impl Errand<'_> {
-    /// Whether an instance has been at it.
+    /// Whether the instance has already started this request.
     fn is_of(self, have: &Instance) -> bool {
         match self {
             Errand::Move(migration) => is_part_of(have, migration),
@@ -85,10 +85,10 @@ impl Errand<'_> {
         }
     }
 
-    /// Whether an instance stays frozen for it.
+    /// Whether the instance must stay frozen for this request.
     fn keeps_frozen(self, have: &Instance) -> bool {
         match self {
-            // The target may be about to get it.
+            // The migration may be about to commit.
             Errand::Move(migration) => self.is_of(have) || have.may_be_frozen_for(migration),
             Errand::Take(order) => {
                 let taken = have.capture.as_ref().is_some_and(|c| matches!(c.outcome, Some(Ok(_))));
@@ -99,21 +99,21 @@ impl Errand<'_> {
     }
 }
 
-/// Every action to begin now, and when to ask again if nothing happens.
+/// The actions to start now, and when to reconcile again if no event arrives.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Todo {
-    /// At most one per instance.
+    /// At most one action per instance.
     pub actions: Vec<(InstanceId, Action)>,
-    /// In Unix milliseconds.
+    /// When to reconcile again, in Unix milliseconds.
     pub wake_at_ms: Option<u64>,
 }
 
-/// Decides for every instance that is assigned or there.
+/// Decides the next action for every assigned or observed instance.
 pub fn reconcile(assignment: &Assignment, observed: &Observed, now_ms: u64) -> Todo {
     let mut todo = Todo::default();
     for id in instances(assignment, observed) {
         let have = observed.instances.get(&id);
-        // One instance of a task at a time: they share address and files.
+        // Only one instance of a task may exist at a time, because instances share the IP address and files.
         if have.is_none() && another_epoch(observed, &id) {
             continue;
         }
@@ -130,7 +130,7 @@ fn another_epoch(observed: &Observed, id: &InstanceId) -> bool {
     observed.instances.keys().any(|other| other.task == id.task && other.epoch != id.epoch)
 }
 
-/// Marks an action as begun.
+/// Records in the observed state that an action has started.
 pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: u64) {
     let stage = match action {
         Action::Start(_) => Stage::Starting,
@@ -189,8 +189,8 @@ pub fn begin(observed: &mut Observed, id: &InstanceId, action: &Action, now_ms: 
     instance.enter(stage, now_ms);
 }
 
-/// What is prepared here for a migration, if that node is its source: nobody
-/// else has anything to do with it.
+/// Returns the instance that is waiting for the stream of `migration`, but only if `from` is the migration's
+/// source. No other node may send to it.
 pub fn awaited<'a>(
     assignment: &'a Assignment,
     observed: &Observed,
@@ -209,7 +209,7 @@ fn part(migration: MigrationId) -> Part {
     Part { migration, failure: None, converged: false, figures: Figures::default() }
 }
 
-/// Every instance that is assigned or there.
+/// Returns the IDs of all assigned or observed instances.
 fn instances(assignment: &Assignment, observed: &Observed) -> BTreeSet<InstanceId> {
     let tasks = assignment.tasks.values();
     let incoming = assignment.migrations.values().filter(|m| m.side == Side::Target).map(|m| &m.task);
@@ -239,7 +239,7 @@ fn want<'a>(assignment: &'a Assignment, id: &InstanceId) -> Want<'a> {
     }
 }
 
-/// The checkpoint that is to be taken of an instance.
+/// Returns the checkpoint requested for an instance, if any.
 fn taken<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a CheckpointAssignment> {
     assignment.checkpoints.values().find(|order| {
         let is_of_epoch = matches!(order.duty, Duty::Take { epoch, .. } if epoch == id.epoch);
@@ -247,8 +247,9 @@ fn taken<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a Checkpoi
     })
 }
 
-/// Whether an instance is left as it is for the sake of its migration's target: until the task runs there, so that its
-/// removal takes no time from what clients wait for; after a post-copy until all of its memory is there.
+/// Whether the source must keep an instance for the migration's target. The instance is kept until the task
+/// runs there, so that its removal doesn't add to the downtime. After a post-copy it is kept until the target
+/// has all memory.
 fn lends(migration: &MigrationAssignment, id: &InstanceId) -> bool {
     let resumes = migration.phase == MigrationPhase::Committed;
     let fills = migration.terms.is_postcopy() && migration.phase == MigrationPhase::Resumed;
@@ -271,7 +272,7 @@ fn act(action: Action) -> Next {
 
 fn decide(want: Want<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
     match (want, have) {
-        // One worker at a time. Only the removal of what has no right to be here doesn't wait.
+        // Only one worker at a time. The exception is removing an instance that must not be on this node.
         (Want::Run(..) | Want::Stop(_), Some(Instance { pause: Pause::Beginning | Pause::Ending, .. })) => {
             Next::Settled
         }
@@ -290,15 +291,15 @@ fn decide(want: Want<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
 }
 
 fn keep_running(task: &TaskAssignment, errand: Option<Errand<'_>>, have: &Instance, now_ms: u64) -> Next {
-    // The leader may not know yet that the paused container has ended, and that this is the next one.
+    // The leader may not know yet that the paused container exited and was restarted.
     let pauses = task.paused && have.restarts <= task.restarts;
     match have.stage {
         Stage::Running if have.pause == Pause::On && pauses => Next::Settled,
         Stage::Running if have.pause == Pause::On => act(Action::Unpause),
         Stage::Running if pauses && !have.filling => act(Action::Pause),
-        // It is started anew once it has ended.
+        // An unhealthy container is restarted once it has exited.
         Stage::Running if have.health.is_ill() => act(stop(task)),
-        // A migration goes first: a sidecar that keeps crashing must not hold up a drain.
+        // Migration takes priority, so that a crash-looping sidecar can't hold up a drain.
         Stage::Running => match errand.map_or(Next::Settled, |errand| begin_errand(errand, have)) {
             Next::Settled if !have.filling => tend_sidecars(task, have, now_ms),
             next @ (Next::Act(_) | Next::At(_) | Next::Settled) => next,
@@ -307,9 +308,9 @@ fn keep_running(task: &TaskAssignment, errand: Option<Errand<'_>>, have: &Instan
         Stage::Frozen if errand.is_some_and(|errand| errand.keeps_frozen(have)) => Next::Settled,
         Stage::Frozen => act(Action::Thaw),
         Stage::Held => act(Action::Release),
-        // An epoch never comes back.
+        // An epoch is never reused, so this instance can't run again.
         Stage::Lending => act(Action::Remove),
-        // The log gave it to us, but what was restored, or was about to be, is lost.
+        // The migration was committed to this node, but the restored (or pending) container is lost.
         Stage::Waiting | Stage::Broken => act(Action::Start(again(task, have))),
         Stage::Copying | Stage::Freezing if !errand.is_some_and(|errand| errand.is_of(have)) => cancel(have),
         Stage::Starting
@@ -338,14 +339,14 @@ fn is_part_of(have: &Instance, migration: &MigrationAssignment) -> bool {
     have.part.as_ref().is_some_and(|part| part.migration == migration.migration)
 }
 
-/// What is started after `have`. What has run isn't taken back to its checkpoint; what hasn't is never begun from its
-/// image instead.
+/// Returns the assignment to restart `have` with. An instance that has run is never rolled back to its
+/// checkpoint, and one that hasn't never falls back to its image.
 fn again(task: &TaskAssignment, have: &Instance) -> TaskAssignment {
     let restore = task.restore.clone().filter(|_| have.is_to_be_restored(task));
     TaskAssignment { restore, ..task.clone() }
 }
 
-/// One that comes while memory is still being filled in waits for that.
+/// Starts a migration or checkpoint, but not while the instance's memory is still being filled in.
 fn begin_errand(errand: Errand<'_>, have: &Instance) -> Next {
     match errand {
         _ if have.filling => Next::Settled,
@@ -355,7 +356,7 @@ fn begin_errand(errand: Errand<'_>, have: &Instance) -> Next {
     }
 }
 
-/// A migration that failed here isn't tried again: it will be aborted.
+/// Starts the source side of a migration. A migration that failed on this node is aborted and never retried.
 fn send(migration: &MigrationAssignment, have: &Instance) -> Next {
     match migration.phase {
         phase if phase.is_transfer() && !is_part_of(have, migration) => act(Action::Send(migration.clone())),
@@ -388,7 +389,7 @@ fn stop(task: &TaskAssignment) -> Action {
 
 fn end(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     match have.stage {
-        // It can't be asked to end, but it has its grace.
+        // The container can't be signaled without its shim, but still gets its grace period.
         Stage::Silent => {
             let grace_ms =
                 u64::try_from(task.template.termination_grace_period.as_millis()).unwrap_or(u64::MAX);
@@ -410,8 +411,8 @@ fn end(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     }
 }
 
-/// What was prepared and lost isn't prepared again: the source may be frozen
-/// already, and the abort is asked for by the report.
+/// Prepares the target side of a migration. A lost preparation is not repeated, because the source may
+/// already be frozen. The status report requests an abort instead.
 fn prepare(migration: &MigrationAssignment) -> Next {
     match migration.phase {
         MigrationPhase::Reserved => act(Action::Prepare(migration.clone())),
@@ -429,14 +430,15 @@ fn prepare(migration: &MigrationAssignment) -> Next {
     }
 }
 
-/// An instance of an earlier, aborted migration makes room first.
+/// Keeps a target's instance until the migration is decided. An instance left by an earlier, aborted
+/// migration is removed first.
 fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
     let waits = is_part_of(have, migration) || have.stage == Stage::Silent;
     if waits { Next::Settled } else { forget(have) }
 }
 
-/// What is frozen stays so, until the target has all it needs. A worker that
-/// is at it yet ends by itself: the target has all that it was to send.
+/// Keeps a migrated source frozen until the target no longer needs it. A worker that is still sending is not
+/// canceled: the target has received everything, so the worker finishes on its own.
 fn lend(have: &Instance) -> Next {
     match have.stage {
         Stage::Frozen => act(Action::Lend),

@@ -1,5 +1,5 @@
-//! What the scheduler is told: a function of what is assigned and what is
-//! there, so that a lost report is simply made again.
+//! Status reports to the scheduler. Reports are a pure function of the assignment and the observed state, so
+//! a lost report is simply recomputed.
 
 use crate::health::Standing;
 use crate::observed::{Instance, Observed, Part, Pause, Stage};
@@ -13,20 +13,19 @@ use dray_model::task::{Desired, Motion, TaskPhase};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Everything there is to say now.
+/// The node's current status reports for its tasks, migrations and checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reports {
-    /// One for each task that the node owns.
+    /// One report for each task that the node owns.
     pub tasks: BTreeMap<TaskId, TaskReport>,
-    /// One for each migration that has come somewhere.
+    /// One report for each migration that has reached a milestone.
     pub migrations: BTreeMap<MigrationId, MigrationReport>,
-    /// One for each checkpoint that was taken or can't be.
+    /// One report for each checkpoint that has completed or failed.
     pub checkpoints: BTreeMap<CheckpointName, CheckpointReport>,
 }
 
 impl Reports {
-    /// Makes the reports of this moment. `since_ms` is zero where nothing is
-    /// there.
+    /// Computes the current reports. A task without an instance has a `since_ms` of zero.
     pub fn of(assignment: &Assignment, observed: &Observed) -> Reports {
         let tasks = assignment.tasks.values();
         let tasks = tasks.map(|task| (task.task.clone(), task_report(task, observed)));
@@ -42,7 +41,7 @@ impl Reports {
         }
     }
 
-    /// What is new since earlier reports.
+    /// Returns only the reports that differ from `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Reports) -> Reports {
         Reports {
@@ -52,14 +51,16 @@ impl Reports {
         }
     }
 
-    /// Whether there is nothing to say.
     pub fn is_empty(&self) -> bool {
         self.tasks.is_empty() && self.migrations.is_empty() && self.checkpoints.is_empty()
     }
 }
 
-/// What is new of the checkpoints' files that are on the disk at `here`, each with its digest. One that is to be there,
-/// and by the assignment isn't, is named again: the log had let this node go, and wants it to have the file after all.
+/// Reports changes to the checkpoint files stored on the node at `here`. `now` and `sent` map each checkpoint
+/// to its digest.
+///
+/// A file is reported again if the assignment asks the node to keep it but doesn't list the node as a holder.
+/// That happens when the scheduler released the file and then wants it kept after all.
 pub fn files(
     now: &BTreeMap<CheckpointName, String>,
     sent: &BTreeMap<CheckpointName, String>,
@@ -88,7 +89,7 @@ fn changed<K: Ord + Clone, V: PartialEq + Clone>(
 fn task_report(task: &TaskAssignment, observed: &Observed) -> TaskReport {
     let id = InstanceId { task: task.task.clone(), epoch: task.epoch };
     let have = observed.instances.get(&id);
-    // What is left after a reboot may look as if it had failed.
+    // After a reboot, the leftovers of a completed task can look like a failure.
     let have = have.filter(|_| !task.ended || task.desired == Desired::Stop);
     let phase = have.map_or(absent(task), |have| phase(task, have));
     let why_not = have.filter(|_| phase == TaskPhase::Running).and_then(|have| have.health.why_not());
@@ -138,7 +139,7 @@ fn motion(stage: Stage) -> Motion {
 
 fn message(have: &Instance) -> String {
     if have.stage == Stage::Running && have.filling {
-        return "it runs, and its memory is still being filled in; until then it can't move again".into();
+        return "running, but memory is still being filled in; the task can't migrate until that completes".into();
     }
     match (have.stage, &have.health) {
         (Stage::Stopping, Standing::Ill { why }) => why.clone(),
@@ -156,12 +157,12 @@ fn absent(task: &TaskAssignment) -> TaskPhase {
 
 fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
     match have.stage {
-        // To the scheduler it is as before.
+        // On `Unknown`, the scheduler keeps the task's previous status.
         Stage::Silent => TaskPhase::Unknown,
         Stage::Starting | Stage::Preparing | Stage::Waiting | Stage::Restoring | Stage::Broken => {
             TaskPhase::Preparing
         }
-        // That it runs means that its checkpoint isn't needed any more.
+        // Reporting `Running` would tell the scheduler that the checkpoint is no longer needed.
         Stage::Held | Stage::Releasing if have.is_to_be_restored(task) => TaskPhase::Preparing,
         Stage::Running
         | Stage::Copying
@@ -192,7 +193,7 @@ fn migration_report(migration: &MigrationAssignment, observed: &Observed) -> Opt
     Some(MigrationReport { migration: migration.migration, side: migration.side, milestone, figures })
 }
 
-/// What came of a checkpoint that is to be taken here; a task that isn't there to be taken fails it.
+/// Reports the outcome of a checkpoint assigned to this node. The checkpoint fails if its task isn't running.
 fn checkpoint_report(order: &CheckpointAssignment, observed: &Observed) -> Option<CheckpointReport> {
     let Duty::Take { epoch, .. } = order.duty else { return None };
     let id = InstanceId { task: order.subject.task.clone(), epoch };
@@ -212,7 +213,7 @@ fn checkpoint_report(order: &CheckpointAssignment, observed: &Observed) -> Optio
     Some(CheckpointReport { checkpoint: order.checkpoint.clone(), news })
 }
 
-/// The part that an instance has in this migration.
+/// Returns the instance's local state for `migration`, if it takes part in it.
 fn part_in(instance: &Instance, migration: MigrationId) -> Option<&Part> {
     instance.part.as_ref().filter(|part| part.migration == migration)
 }
@@ -222,14 +223,14 @@ fn failed(failure: impl Into<String>) -> Option<(Milestone, Figures)> {
 }
 
 fn source(migration: &MigrationAssignment, observed: &Observed) -> Option<(Milestone, Figures)> {
-    // The target's instance is one epoch on.
+    // The assignment carries the target's epoch, which is one higher than the source's.
     let epoch = dray_model::Epoch(migration.task.epoch.0.saturating_sub(1));
     let id = InstanceId { task: migration.task.task.clone(), epoch };
     let have = observed.instances.get(&id);
     if migration.phase >= MigrationPhase::Committed {
         return have.is_none().then(|| (Milestone::Cleaned, Figures::default()));
     }
-    let Some(have) = have else { return failed("the container is gone") };
+    let Some(have) = have else { return failed("the container no longer exists") };
     match (have.stage, part_in(have, migration.migration)) {
         (_, Some(Part { failure: Some(failure), figures, .. })) => {
             Some((Milestone::Failed { failure: failure.clone() }, figures.clone()))
@@ -241,7 +242,7 @@ fn source(migration: &MigrationAssignment, observed: &Observed) -> Option<(Miles
         }
         (Stage::Exited | Stage::Failed, _) => failed("the container isn't running"),
         (Stage::Frozen, None) if have.may_be_frozen_for(migration) => {
-            failed("the node's agent was restarted meanwhile")
+            failed("the source node's agent restarted during the migration")
         }
         (
             Stage::Starting
@@ -265,7 +266,7 @@ fn source(migration: &MigrationAssignment, observed: &Observed) -> Option<(Miles
     }
 }
 
-/// How far the task is that has come to its target.
+/// Returns the target's milestone after the migration has been committed.
 fn owned(migration: &MigrationAssignment, have: Option<&Instance>) -> Option<Milestone> {
     let have = have?;
     let ran = has_run(have.stage);
@@ -276,8 +277,8 @@ fn owned(migration: &MigrationAssignment, have: Option<&Instance>) -> Option<Mil
     (ended && !have.filling && migration.terms.is_postcopy()).then_some(Milestone::Filled)
 }
 
-/// Whether a task has run here. It may have ended, or be on its way to the next
-/// node, before anybody could say so; then it never runs here again.
+/// Whether an instance in this stage has run on this node. It may exit or start its next migration before
+/// `Resumed` is reported, and then never returns to `Running`.
 fn has_run(stage: Stage) -> bool {
     match stage {
         Stage::Running
@@ -306,14 +307,14 @@ fn target(migration: &MigrationAssignment, observed: &Observed) -> Option<(Miles
     let have = observed.instances.get(&id);
     let part = have.and_then(|have| part_in(have, migration.migration));
     if migration.phase >= MigrationPhase::Committed {
-        // Also for an agent that was restarted and knows of no part.
+        // A restarted agent has no local migration state, but must still report the milestone.
         let figures = part.map(|part| part.figures.clone()).unwrap_or_default();
         return owned(migration, have).map(|milestone| (milestone, figures));
     }
     let is_silent = have.is_some_and(|have| have.stage == Stage::Silent);
     let lost = migration.phase > MigrationPhase::Reserved && !is_silent;
     let Some((have, part)) = have.zip(part) else {
-        return if lost { failed("the target lost what it had prepared") } else { None };
+        return if lost { failed("the target node lost the container it had prepared") } else { None };
     };
     if let Some(failure) = &part.failure {
         return failed(failure.clone());

@@ -1,4 +1,4 @@
-//! What follows for a task from the ends and the health of its several containers.
+//! Multi-container tasks: how the exits and health of individual containers affect the task.
 
 use crate::backoff::{is_restarted, is_stable, restart_at_ms};
 use crate::health::Standing;
@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
-/// The end of a companion that has ended its task.
+/// The exit of a sidecar or init container that terminated its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cause {
-    /// The companion's name.
+    /// Name of the container that exited.
     pub container: String,
-    /// How the companion ended. It is the task's exit, too.
+    /// The container's exit status, which also becomes the task's.
     pub exit: Exit,
-    /// Why, if that can't be seen from the exit.
+    /// Human-readable cause, if the exit status doesn't show it.
     pub reason: Option<String>,
 }
 
@@ -30,54 +30,56 @@ impl fmt::Display for Cause {
     }
 }
 
-/// A container that has exited while its task runs on. It isn't frozen or migrated; only this record and its logs are.
+/// A container that has exited while its task keeps running. The container is not frozen or migrated; only
+/// this record and its logs migrate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finished {
-    /// How the container exited.
     pub exit: Exit,
-    /// `None` if the container has done its work.
+    /// The pending restart, or `None` if the container completed and won't be restarted.
     pub restart: Option<Backoff>,
 }
 
-/// A sidecar's wait for its restart.
+/// The restart backoff of an exited sidecar.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backoff {
     /// When the sidecar restarts, in Unix milliseconds.
     pub until_ms: u64,
-    /// How often it has exited without a stable run in between.
+    /// Number of consecutive exits without a stable run in between.
     pub exits_in_a_row: u32,
-    /// What the wait means for the task's readiness.
+    /// The health status that the sidecar contributes to its task during the backoff.
     pub standing: Standing,
 }
 
-/// What is known when a sidecar has exited.
+/// A sidecar's exit and the history needed to decide on its restart.
 #[derive(Debug, Clone)]
 pub struct SidecarExit {
     /// The sidecar's name, its exit, and the reason if the exit doesn't show it.
     pub cause: Cause,
-    /// Whether it was stopped because its probe had failed.
+    /// Whether the sidecar was stopped because its probe failed.
     pub failed_probe: bool,
-    /// How long it ran.
+    /// How long the sidecar ran.
     pub ran: Duration,
     /// [`Backoff::exits_in_a_row`] before this run.
     pub earlier_exits: u32,
 }
 
-/// What a sidecar of a running task needs from the agent. The least is the most urgent.
+/// An action that a sidecar of a running task needs from the agent. The most urgent sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SidecarNeed {
-    /// Its probe has failed too often.
+    /// The sidecar has reached its probe's failure threshold and must be stopped.
     Stop,
-    /// It has exited, and restarts at this time, in Unix milliseconds.
+    /// The sidecar has exited and is due to restart at this time, in Unix milliseconds.
     StartAt(u64),
 }
 
-/// Whether containers restart one by one. A limited number of retries counts attempts of the whole task.
+/// Whether a task's containers restart individually. They don't if the policy limits retries, because that
+/// limit counts attempts of the whole task.
 pub fn restarts_separately(policy: &RestartPolicy) -> bool {
     policy.mode != RestartMode::Never && policy.retries.is_none()
 }
 
-/// Whether the sidecars keep running after this exit of the main container. A shared PID namespace ends with its first process.
+/// Whether the sidecars keep running after this exit of the main container. They can't if they share its PID
+/// namespace, which dies with its init process.
 pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) -> bool {
     let policy = &template.restart;
     !template.share_process_namespace
@@ -85,7 +87,7 @@ pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) ->
         && is_restarted(policy, exit, failed_probe)
 }
 
-/// Decides what becomes of a sidecar that has exited. `None`: its exit ends the task.
+/// Decides whether an exited sidecar is complete or restarts. Returns `None` if its exit terminates the task.
 pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<Finished> {
     let (policy, exit) = (&template.restart, exited.cause.exit);
     if !is_restarted(policy, &exit, exited.failed_probe) {
@@ -94,7 +96,7 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<Finished>
     let exits_in_a_row =
         if is_stable(policy, exited.ran) { 1 } else { exited.earlier_exits.saturating_add(1) };
     let until_ms = restart_at_ms(policy, exits_in_a_row, exit.at_ms);
-    // A worker that exits once must not take the server beside it out of its service.
+    // A single exit of a sidecar that has no ports must not remove the task from its service's endpoints.
     let serves = template.companions().any(|one| one.name == exited.cause.container && !one.ports.is_empty());
     let standing = if serves || exited.failed_probe || exits_in_a_row > 1 {
         let reason = exited.cause.reason.clone().unwrap_or_else(|| describe(&exit));
@@ -106,7 +108,8 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<Finished>
     restarts_separately(policy).then_some(Finished { exit, restart: Some(restart) })
 }
 
-/// The standing of a task is that of its worst container. The reason names the container.
+/// Returns a task's health: the status of its least healthy container, with that container's name in the
+/// reason.
 pub fn worst(containers: impl IntoIterator<Item = (String, Standing)>) -> Standing {
     let named = |(name, standing)| match standing {
         Standing::Ready => None,
@@ -119,11 +122,11 @@ pub fn worst(containers: impl IntoIterator<Item = (String, Standing)>) -> Standi
 pub(crate) fn describe(exit: &Exit) -> String {
     match (exit.oom_killed, exit.signal) {
         (true, _) if exit.node_oom => {
-            "killed by the kernel: its node ran out of memory; a memory request protects a task".into()
+            "OOM-killed: the node ran out of memory; set a memory request to protect the task".into()
         }
-        (true, _) => "killed by the kernel: it reached its memory limit".into(),
+        (true, _) => "OOM-killed: the container reached its memory limit".into(),
         (false, 0) => format!("exited with code {}", exit.code),
-        (false, signal) => format!("ended by signal {signal}"),
+        (false, signal) => format!("killed by signal {signal}"),
     }
 }
 

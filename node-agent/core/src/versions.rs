@@ -1,50 +1,46 @@
-//! Which version of the transfer protocol the two agents of a move use.
+//! Negotiates the transfer protocol version between the two agents of a migration.
 //!
-//! Agents are upgraded one after the other, so a move may have a newer agent on one side than on the other. Before the
-//! source sends anything of a container, the target says which versions it speaks, and the source chooses the highest
-//! that both speak. If there is none, the move is refused, and the refusal names the node that is behind.
+//! Agents are upgraded one at a time, so source and target may run different releases. Before the source
+//! sends any container data, the target reports the versions that it supports, and the source picks the
+//! highest common one. If there is none, the migration is refused with an error that names the outdated node.
 //!
-//! Until Dray 1.0 there is one version.
+//! Until Dray 1.0 there is only one version.
 
 use dray_model::NodeName;
 use std::fmt;
 
-/// The version of the transfer protocol that this release speaks.
+/// The transfer protocol version of this release.
 pub const TRANSFER_PROTOCOL: u32 = 1;
 
-/// The versions that an agent speaks: all from the oldest to the newest.
+/// The inclusive range of transfer protocol versions that an agent supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
-    /// The lowest version.
     pub oldest: u32,
-    /// The highest version.
     pub newest: u32,
 }
 
 impl Versions {
-    /// One version only.
+    /// Creates a range that contains only `version`.
     pub fn only(version: u32) -> Versions {
         Versions { oldest: version, newest: version }
     }
 }
 
-/// One side of a move.
+/// One of the two agents in a version negotiation.
 #[derive(Debug, Clone, Copy)]
 pub struct Side<'a> {
-    /// The node.
     pub node: &'a NodeName,
-    /// What its agent speaks.
     pub speaks: Versions,
 }
 
-/// Two agents have no version in common.
+/// The error returned when two agents have no transfer protocol version in common.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoneInCommon {
     /// The node with the older agent.
     behind: NodeName,
-    /// The newest version that the older agent speaks.
+    /// The newest version that the older agent supports.
     newest: u32,
-    /// The oldest version that the other agent speaks.
+    /// The oldest version that the newer agent supports.
     needed: u32,
 }
 
@@ -53,18 +49,18 @@ impl fmt::Display for NoneInCommon {
         let NoneInCommon { behind, newest, needed } = self;
         write!(
             f,
-            "the agent of {behind} is too old for this move: it speaks version {newest} of the transfer protocol, and \
-             the other agent speaks {needed} and later; upgrade Dray on {behind}"
+            "the agent of {behind} is too old for this migration: it supports transfer protocol version {newest}, but \
+            the other agent requires {needed} or later; upgrade Dray on {behind}"
         )
     }
 }
 
 impl std::error::Error for NoneInCommon {}
 
-/// Chooses the version for a move: the highest that both agents speak.
+/// Returns the highest transfer protocol version that both agents support.
 ///
 /// # Errors
-/// When there is none. The error names the node to upgrade.
+/// Fails if there is no common version. The error names the node to upgrade.
 pub fn agree(one: Side<'_>, other: Side<'_>) -> Result<u32, NoneInCommon> {
     let (older, newer) = if one.speaks.newest < other.speaks.newest { (one, other) } else { (other, one) };
     let (newest, needed) = (older.speaks.newest, newer.speaks.oldest);

@@ -1,4 +1,4 @@
-//! What a hollow node says of what it was told.
+//! The simulated status reports that a hollow node sends for its assignment.
 
 use dray_linux::clock::unix_ms;
 use dray_model::Desired;
@@ -9,7 +9,7 @@ use dray_model::task::TaskPhase;
 use dray_proto::v1::Report;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a session has reported.
+/// The tasks, images and migrations already reported in the current session.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     tasks: BTreeMap<TaskId, (Epoch, Desired)>,
@@ -18,8 +18,8 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
-    /// What is new: tasks run as soon as they are assigned, and end as soon as they are to; images are there at once; no task
-    /// can be moved.
+    /// Returns a report of the changes, if any. Tasks start and stop instantly, images are present
+    /// immediately, and every migration fails.
     pub(crate) fn next(&mut self, assignment: &Assignment) -> Option<Report> {
         let report = Report {
             tasks: self.tasks(assignment).into_iter().map(Into::into).collect(),
@@ -66,7 +66,7 @@ impl Reported {
         let refuse = |migration: &dray_model::assignment::MigrationAssignment| MigrationReport {
             migration: migration.migration,
             side: migration.side,
-            milestone: Milestone::Failed { failure: "hollow nodes move nothing".into() },
+            milestone: Milestone::Failed { failure: "hollow nodes do not support migration".into() },
             figures: Figures::default(),
         };
         new.map(refuse).collect()

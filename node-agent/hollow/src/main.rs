@@ -1,8 +1,8 @@
-//! Hollow nodes: each has a real session with the leading scheduler, and says that whatever it is given runs. So one machine
-//! shows how large a cluster the schedulers carry, without a thousand machines.
+//! Hollow nodes for scale testing. Each holds a real session with the leader and reports every assigned task
+//! as running, so one machine can simulate a cluster of thousands of nodes.
 //!
 //! ```text
-//! a certificate for each node  -->  node: one session after the other  -->  duty: what to report
+//! one certificate per node  -->  node: session loop  -->  report: simulated status
 //! ```
 
 #![forbid(unsafe_code)]
@@ -21,11 +21,11 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
-/// Nodes without containers. Workloads for them name any image that a real node has imported.
+/// Simulates nodes that run no containers. Their workloads may use any image that a real node has imported.
 #[derive(Debug, Parser)]
-#[command(name = "dray-hollow", version, about, after_help = "`clusterctl local up --hollow N` starts this.")]
+#[command(name = "dray-hollow", version, about, after_help = "Usually started by `clusterctl local up --hollow N`.")]
 struct Options {
-    /// The configuration file (TOML): `schedulers`, `authority` and `count`
+    /// Configuration file (TOML) with the keys `schedulers`, `authority` and `count`
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -33,16 +33,15 @@ struct Options {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Config {
-    /// The schedulers' addresses.
     schedulers: Vec<SocketAddr>,
     /// The directory of the cluster's CA, which signs a certificate for each node.
     authority: PathBuf,
-    /// How many nodes.
+    /// Number of hollow nodes to run.
     count: u32,
 }
 
-/// So many nodes look for the leader at a time. Each real one has a processor of its own for that; these would wait for each other
-/// until the schedulers lose patience.
+/// Maximum number of nodes that search for the leader concurrently. Unlike real nodes, hollow nodes share
+/// CPUs, so without a limit they would delay each other until the schedulers time out.
 const SEARCHES: usize = 64;
 
 fn main() -> Result<()> {
@@ -50,19 +49,19 @@ fn main() -> Result<()> {
     let config = load(&Options::parse().config)?;
     dray_proto::tls::install_crypto();
     let runtime =
-        tokio::runtime::Builder::new_multi_thread().enable_all().build().context("start the runtime")?;
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().context("failed to start the async runtime")?;
     runtime.block_on(run(config))
 }
 
 fn load(file: &Path) -> Result<Config> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
+    let text = std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
     toml::from_str(&text).with_context(|| file.display().to_string())
 }
 
 async fn run(config: Config) -> Result<()> {
     let authority = Authority::load(&config.authority)?;
     let schedulers: Arc<[SocketAddr]> = config.schedulers.into();
-    let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
+    let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
     let turns = Arc::new(Semaphore::new(SEARCHES));
     for number in 1..=config.count {
         let name = format!("hollow-{number}");
@@ -70,7 +69,7 @@ async fn run(config: Config) -> Result<()> {
         let credentials = authority.credentials(&holder)?;
         tokio::spawn(node::keep(name, number, schedulers.clone(), credentials, turns.clone()));
     }
-    tracing::info!(nodes = config.count, "all hollow nodes have begun");
+    tracing::info!(nodes = config.count, "started all hollow nodes");
     terminate.recv().await;
     Ok(())
 }

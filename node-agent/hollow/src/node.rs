@@ -1,4 +1,4 @@
-//! One hollow node: a session with the leader, and another one when it ends.
+//! One hollow node: holds a session with the leader and reconnects when it ends.
 
 use crate::duty::Reported;
 use anyhow::{Result, bail};
@@ -15,12 +15,12 @@ use tonic::transport::Endpoint;
 use wire::agent_message::Message as Say;
 use wire::scheduler_message::Message as Hear;
 
-/// How long a scheduler may take to let a node in.
+/// Timeout for a scheduler to accept a node's session.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// After so much silence the connection is tested. Heartbeats come more often than that, so no processor time goes into tests.
+/// Idle time before an HTTP/2 keepalive ping. Heartbeats are more frequent, so no CPU time is spent on pings.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Has a session with the leading scheduler, for ever.
+/// Maintains a session with the leader, reconnecting forever.
 pub(crate) async fn keep(
     name: String,
     number: u32,
@@ -38,13 +38,13 @@ pub(crate) async fn keep(
     }
 }
 
-/// One session from its begin to its end.
+/// Runs one session until it ends.
 async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore) -> Result<()> {
     let turn = turns.acquire().await?;
     let Attached { say, mut hear, .. } = search.attach(hello(name, number), ATTACH_TIMEOUT).await?;
     drop(turn);
     let first = hear.message().await?.and_then(|first| first.message);
-    let Some(Hear::Welcome(welcome)) = first else { bail!("the scheduler doesn't begin with a welcome") };
+    let Some(Hear::Welcome(welcome)) = first else { bail!("expected a welcome as the scheduler's first message") };
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
@@ -53,7 +53,7 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut assignment, mut reported, mut sequence) = (Assignment::default(), Reported::default(), 0);
     loop {
-        // All arms only wait: cancelling any of them loses nothing.
+        // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
             _ = samples.tick() => say.send(message(Say::Usage(usage(&assignment)))).await?,
             _ = beats.tick() => {
@@ -76,7 +76,7 @@ async fn attach(name: &str, number: u32, search: &mut Search, turns: &Semaphore)
     }
 }
 
-/// Each task uses up to one CPU and 1 GiB, going by its slot.
+/// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's slot number.
 fn usage(assignment: &Assignment) -> wire::UsageReport {
     let used = |task: &dray_model::TaskId| {
         let permille = u64::from(task.slot) * 37 % 1000;
@@ -98,7 +98,8 @@ fn message(message: Say) -> wire::AgentMessage {
     wire::AgentMessage { message: Some(message) }
 }
 
-/// A machine with 64 processors and 256 GiB. Nobody is at its addresses: nothing is ever sent there.
+/// Describes a machine with 64 CPUs and 256 GiB of memory. Its addresses are fake, and nothing is ever sent
+/// to them.
 fn hello(name: &str, number: u32) -> wire::Hello {
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number);
     let capacity = wire::Quantities {

@@ -1,11 +1,12 @@
-//! Takes an image in blob by blob, as registries and other nodes send it.
+//! Streams an image into the store blob by blob, as received from a registry or another node.
 //!
 //! ```text
 //! chunks --> hashed, written to tmp/ --> digest checked --> fsync --> blobs/
 //!               '--> on a second thread: unpacked, diff id checked --> layers/
 //! ```
 //!
-//! The image becomes visible by its name, in the last step. What an unfinished arrival leaves is garbage.
+//! The image only becomes visible in the last step, when its reference is stored. Garbage collection removes
+//! the leftovers of an incomplete ingest.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read, Write};
@@ -20,47 +21,46 @@ use crate::reference::Reference;
 use crate::store::{ImageStore, StoreError, io_error};
 use crate::unpack::{LayerError, UnpackLimits};
 
-/// How many chunks may wait for the thread that unpacks them.
+/// Maximum number of chunks queued for the unpacking thread.
 const WAITING_CHUNKS: usize = 64;
 
-/// An image on its way into the store. No garbage is collected meanwhile.
+/// An in-progress write of an image to the store. Blocks garbage collection while it exists.
 #[derive(Debug)]
 pub struct Arrival {
     store: ImageStore,
     _lock: Lock,
 }
 
-/// The right to fetch a blob that the store lacks. Others who want the same blob wait until this is dropped.
+/// The exclusive right to fetch a missing blob. Other fetchers of the same blob wait until the claim is
+/// dropped.
 #[derive(Debug)]
 pub struct Claim {
     _lock: Lock,
 }
 
-/// An image's manifest and configuration, and its index if it is named by that.
+/// An image's JSON documents by digest: its manifest, its config and, if the image is identified by one, its
+/// index.
 #[derive(Debug, Default)]
 pub struct Documents(BTreeMap<Digest, Vec<u8>>);
 
-/// Why a blob wasn't taken. Nothing of the blob is left then.
+/// An error storing a blob. No partial blob is left behind.
 #[derive(Debug, thiserror::Error)]
 pub enum ArrivalError {
-    /// The bytes are not those of the blob.
-    #[error("the digest doesn't match: {size} bytes have arrived, with the digest {actual}")]
+    /// The received content doesn't match the expected digest or size.
+    #[error("digest mismatch: received {size} bytes with digest {actual}")]
     Mismatch {
-        /// The digest of what has arrived.
         actual: Digest,
-        /// How many bytes have arrived.
         size: u64,
     },
-    /// The disk doesn't take the blob.
-    #[error("write to the image store")]
+    #[error("failed to write to the image store")]
     Write(#[from] io::Error),
-    /// The blob is the right one, but no usable layer.
-    #[error("unpack")]
+    /// The blob matches its digest but is not a valid layer.
+    #[error("failed to unpack the layer")]
     Unpack(#[from] LayerError),
 }
 
 impl ImageStore {
-    /// Begins to take an image in.
+    /// Starts writing an image to the store.
     pub fn arrival(&self) -> Result<Arrival, StoreError> {
         let lock = self.share().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         Ok(Arrival { store: self.clone(), _lock: lock })
@@ -68,24 +68,25 @@ impl ImageStore {
 }
 
 impl Documents {
-    /// Adds a document.
+    /// Adds a document under the digest of its content.
     pub fn add(&mut self, bytes: Vec<u8>) {
         self.0.insert(Digest::of(&bytes), bytes);
     }
 
-    /// Reads the image with this digest.
+    /// Parses the image with the given digest from these documents.
     pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
         Image::read(digest, |digest| self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into()))
     }
 }
 
 impl Arrival {
-    /// Whether the store has a blob.
+    /// Whether the store already contains `blob`.
     pub fn has(&self, blob: &Blob) -> bool {
         self.store.blob_path(&blob.digest).metadata().is_ok_and(|file| file.len() == blob.size)
     }
 
-    /// Waits until nobody else fetches a blob. Returns `None` if the store has the blob by then.
+    /// Waits until no one else is fetching `blob`, then claims it. Returns `None` if the store has the blob
+    /// by then.
     pub fn claim(&self, blob: &Blob) -> io::Result<Option<Claim>> {
         let path = self.store.tmp_dir().join(format!("{}.claim", blob.digest.hex()));
         let lock = Lock::wait(&path, Sharing::Exclusive)?;
@@ -113,13 +114,13 @@ impl Arrival {
         if (&actual, size) != (&blob.digest, blob.size) {
             return Err(ArrivalError::Mismatch { actual, size });
         }
-        // The bytes must be on disk before the name that vouches for them.
+        // Sync before the rename, because a blob's file name asserts that its content is valid.
         file.as_file().sync_all()?;
         file.persist(self.store.blob_path(&blob.digest)).map_err(|error| error.error)?;
         Ok(())
     }
 
-    /// Verifies and stores a layer's blob, and unpacks the layer while it arrives.
+    /// Verifies and stores a layer's blob, unpacking it concurrently as the chunks arrive.
     pub fn add_layer<C>(
         &self,
         layer: &Layer,
@@ -133,7 +134,8 @@ impl Arrival {
         let reader = Chunks { current: Cursor::default(), rest };
         std::thread::scope(|scope| {
             let unpacking = scope.spawn(|| self.store.ensure_layer_from(layer, limits, || Ok(reader)));
-            // If unpacking ends early, the blob is still read to its end: a wrong digest is the better explanation.
+            // Read the whole blob even if unpacking fails early, because a digest mismatch is the more useful
+            // error.
             self.add_blob(&layer.blob, chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))))?;
             let unpacked = unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             if let Some(bytes) = unpacked {
@@ -143,7 +145,7 @@ impl Arrival {
         })
     }
 
-    /// Stores an image's documents.
+    /// Stores an image's manifest, config and index as blobs.
     pub fn add_documents(&self, documents: &Documents) -> Result<(), ArrivalError> {
         for (digest, bytes) in &documents.0 {
             let blob = Blob { digest: digest.clone(), size: bytes.len() as u64 };
@@ -154,7 +156,7 @@ impl Arrival {
         Ok(())
     }
 
-    /// Names an image of which all blobs have arrived.
+    /// Makes the image visible under `reference`. Fails if any of its blobs is missing.
     pub fn finish(&self, reference: &Reference, image: &Image) -> Result<(), StoreError> {
         if let Some(blob) = image.blobs().find(|blob| !self.has(blob)) {
             return Err(io_error(
@@ -169,7 +171,7 @@ impl Arrival {
     }
 }
 
-/// Reads the chunks that another thread sends.
+/// A reader over the chunks that another thread sends through a channel.
 struct Chunks<C> {
     current: Cursor<C>,
     rest: mpsc::Receiver<C>,

@@ -1,4 +1,4 @@
-//! How a layer or archive is compressed, by its first bytes. What an archive says about itself is not trusted.
+//! Detects the compression of a layer or archive from its magic bytes. Declared media types are not trusted.
 
 use std::io::{self, BufReader, Cursor, Read};
 
@@ -8,12 +8,12 @@ use oci_spec::image::MediaType;
 const GZIP_MAGIC: [u8; 3] = [0x1f, 0x8b, 0x08];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// A compression this store can read.
+/// A compression format that the image store can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// Stored as it is.
+    /// Uncompressed.
     Plain,
-    /// gzip (RFC 1952), also of several members.
+    /// gzip (RFC 1952), including multi-member files.
     Gzip,
     /// Zstandard (RFC 8878).
     Zstd,
@@ -30,7 +30,7 @@ impl Compression {
         }
     }
 
-    /// The media type of a layer compressed this way.
+    /// The media type of a layer with this compression.
     pub(crate) fn layer_media_type(self) -> MediaType {
         match self {
             Self::Plain => MediaType::ImageLayer,
@@ -42,7 +42,7 @@ impl Compression {
 
 type Sniffed<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
-/// Reads plain bytes out of whatever compression the source has.
+/// A reader that detects its source's compression and decompresses it.
 pub(crate) enum Decompressed<R: Read> {
     Plain(Sniffed<R>),
     Gzip(Box<MultiGzDecoder<Sniffed<R>>>),

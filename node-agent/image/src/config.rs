@@ -1,4 +1,4 @@
-//! What an image says about how to run it, as a plain value.
+//! An image's runtime configuration: entrypoint, environment, user and other container defaults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,61 +6,57 @@ use oci_spec::image::{Config, ConfigBuilder, ImageConfiguration};
 
 use crate::healthcheck::Healthcheck;
 
-/// How many exposed ports are listed. A short range can stand for 65,535.
+/// Maximum number of exposed ports kept, since a single range entry can expand to 65,535 ports.
 const EXPOSED_PORTS_MAX: usize = 1024;
 
-/// The execution defaults of an image. Empty means: the image says nothing.
+/// The execution defaults of an image. An empty field means that the image doesn't set it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageConfig {
-    /// The program and its fixed arguments.
+    /// The executable and its fixed arguments.
     pub entrypoint: Vec<String>,
     /// Arguments after the entrypoint, or the whole command where there is no entrypoint.
     pub command: Vec<String>,
     /// Environment variables, in the image's order.
     pub env: Vec<(String, String)>,
-    /// `user`, `uid`, `user:group` or `uid:gid`; names are those of the image's `/etc/passwd` and `/etc/group`.
+    /// `user`, `uid`, `user:group` or `uid:gid`. Names are resolved in the image's `/etc/passwd` and
+    /// `/etc/group`.
     pub user: String,
-    /// Absolute path inside of the container.
+    /// Working directory, as an absolute path inside the container.
     pub working_dir: String,
-    /// `SIGTERM`, `SIGRTMIN+3` or a number.
+    /// Stop signal as a name (`SIGTERM`, `SIGRTMIN+3`) or a number.
     pub stop_signal: Option<String>,
-    /// Ports the image's program listens on.
+    /// Ports that the application listens on (`EXPOSE` in a Dockerfile).
     pub exposed_ports: Vec<ExposedPort>,
-    /// The directories in which the image's program keeps data (`VOLUME` in a Dockerfile).
+    /// Directories in which the application stores data (`VOLUME` in a Dockerfile).
     pub volumes: Vec<String>,
     /// Free-form labels.
     pub labels: BTreeMap<String, String>,
-    /// The command that says whether the program works.
+    /// The image's health check (`HEALTHCHECK` in a Dockerfile).
     pub healthcheck: Option<Healthcheck>,
 }
 
 /// A port an image exposes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExposedPort {
-    /// The port's number.
     pub port: u16,
-    /// Its transport.
     pub protocol: PortProtocol,
 }
 
-/// A transport an image can name for a port.
+/// The transport protocol of an exposed port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortProtocol {
-    /// TCP, also where the image names none.
+    /// The default if the image specifies no protocol.
     Tcp,
-    /// UDP.
     Udp,
-    /// SCTP.
     Sctp,
 }
 
-/// A value in an image's configuration that makes no sense.
+/// An invalid value in an image's config.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// An entry of `Env` without a name.
     #[error("environment entry `{entry}` has no name")]
     Env {
-        /// The entry.
         entry: String,
     },
 }
@@ -85,12 +81,12 @@ impl ImageConfig {
             stop_signal: config.stop_signal().clone().filter(|signal| !signal.is_empty()),
             exposed_ports: exposed_ports.into_iter().collect(),
             labels: config.labels().iter().flatten().map(|(k, v)| (k.clone(), v.clone())).collect(),
-            // The specification doesn't know it.
+            // Health checks are a Docker extension that the OCI config type lacks.
             healthcheck: None,
         })
     }
 
-    /// The same as the specification writes it.
+    /// Converts to the OCI image specification's config type.
     pub(crate) fn to_oci(&self) -> Config {
         let ports = self
             .exposed_ports
@@ -116,7 +112,7 @@ impl ImageConfig {
 }
 
 impl PortProtocol {
-    /// The name the specification uses.
+    /// The protocol's name in the OCI image specification.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -130,7 +126,7 @@ fn list(values: &Option<Vec<String>>) -> Vec<String> {
     values.clone().unwrap_or_default()
 }
 
-/// A name without `=` is a variable with an empty value.
+/// Parses `NAME=value`. An entry without `=` has an empty value.
 fn parse_env(entry: &str) -> Result<(String, String), ConfigError> {
     let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
     if name.is_empty() {
@@ -139,7 +135,8 @@ fn parse_env(entry: &str) -> Result<(String, String), ConfigError> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Reads a port or a range of ports. Exposed ports are only a hint, so an entry that makes no sense is left out.
+/// Parses a port or port range. Returns `None` for an invalid entry, which is skipped because exposed ports
+/// are only a hint.
 fn parse_ports(entry: &str) -> Option<impl Iterator<Item = ExposedPort>> {
     let (ports, protocol) = entry.split_once('/').unwrap_or((entry, "tcp"));
     let protocols = [PortProtocol::Tcp, PortProtocol::Udp, PortProtocol::Sctp];
@@ -149,7 +146,7 @@ fn parse_ports(entry: &str) -> Option<impl Iterator<Item = ExposedPort>> {
     Some((number(first)?.max(1)..=number(last)?).map(move |port| ExposedPort { port, protocol }))
 }
 
-/// A relative working directory begins at the root.
+/// Returns the working directory, resolving a relative path against `/`.
 fn parse_working_dir(config: &Config) -> String {
     let path = config.working_dir().clone().unwrap_or_default();
     if path.is_empty() || path.starts_with('/') { path } else { format!("/{path}") }

@@ -1,6 +1,7 @@
-//! The name of content: `sha256:<64 lowercase hex digits>`.
+//! Content digests of the form `sha256:<64 lowercase hex digits>`.
 //!
-//! Only SHA-256 is accepted; every image tool writes it, and one algorithm leaves no room for a weaker one.
+//! Only SHA-256 is accepted. Every image tool writes it, and a single algorithm rules out a downgrade to a
+//! weaker one.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -11,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "sha256:";
 const HEX_LENGTH: usize = 64;
-/// What is read at a time.
 const READ_BYTES: usize = 1 << 20;
 
 /// The SHA-256 digest of some content.
@@ -21,25 +21,22 @@ pub struct Digest {
     hex: String,
 }
 
-/// Why a text is not a digest.
+/// The error returned for a malformed digest string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is not a digest: expected sha256: and 64 lowercase hex digits")]
+#[error("invalid digest `{text}`: expected sha256: followed by 64 lowercase hex digits")]
 pub struct DigestError {
     text: String,
 }
 
 impl Digest {
-    /// The digest of these bytes.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         let mut hasher = Hasher::default();
         hasher.update(bytes);
         hasher.finish()
     }
 
-    /// The digest of all that comes, and how many bytes that was.
-    ///
-    /// # Errors
-    /// When it can't be read.
+    /// Reads `from` to the end and returns the digest and size of its content.
     pub fn of_reader(from: &mut impl Read) -> io::Result<(Self, u64)> {
         let (mut hasher, mut buffer, mut bytes) = (Hasher::default(), vec![0; READ_BYTES], 0);
         loop {
@@ -105,7 +102,7 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Computes a [`Digest`] piece by piece.
+/// Computes a [`Digest`] incrementally.
 pub(crate) struct Hasher(Context);
 
 impl Default for Hasher {
@@ -125,12 +122,11 @@ impl Hasher {
     }
 }
 
-/// A blob some document refers to.
+/// A reference to a blob by digest and size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blob {
-    /// Digest of its bytes.
     pub digest: Digest,
-    /// Their number.
+    /// Size in bytes.
     pub size: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Files that are either entirely there or not at all, also after a power loss; and locks between processes.
+//! Atomic, crash-safe file updates and inter-process file locks.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -6,13 +6,13 @@ use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
 
-/// Holds a lock file's lock until dropped.
+/// An `flock` on a lock file, released on drop.
 #[derive(Debug)]
 pub(crate) struct Lock {
     _file: File,
 }
 
-/// How a lock is shared.
+/// Whether a file lock is shared or exclusive.
 #[derive(Clone, Copy)]
 pub(crate) enum Sharing {
     Shared,
@@ -20,7 +20,8 @@ pub(crate) enum Sharing {
 }
 
 impl Lock {
-    /// Waits for the lock. Each call opens the file anew, so threads of one process exclude each other too.
+    /// Blocks until the lock is acquired. Each call reopens the file, so the lock also excludes other threads
+    /// of the same process.
     pub(crate) fn wait(path: &Path, sharing: Sharing) -> io::Result<Self> {
         let operation = match sharing {
             Sharing::Shared => FlockOperation::LockShared,
@@ -31,7 +32,7 @@ impl Lock {
         Ok(Self { _file: file })
     }
 
-    /// Takes the lock alone, or answers `None` when someone else has it.
+    /// Takes the lock exclusively without blocking. Returns `None` if it is already held.
     pub(crate) fn try_exclusive(path: &Path) -> io::Result<Option<Self>> {
         let file = open_lock(path)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {

@@ -1,4 +1,4 @@
-//! Writes an image for another program: an OCI layout tar of one image, its documents first.
+//! Exports an image as an OCI layout tar archive, with the JSON documents first.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ use crate::store::ImageStore;
 
 const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
 
-/// Docker's media types, and those of OCI for the same content.
+/// Docker media types and their OCI equivalents.
 const MEDIA_TYPES: [(&str, &str); 4] = [
     ("application/vnd.docker.distribution.manifest.v2+json", OCI_MANIFEST),
     ("application/vnd.docker.container.image.v1+json", "application/vnd.oci.image.config.v1+json"),
@@ -23,8 +23,9 @@ const MEDIA_TYPES: [(&str, &str); 4] = [
 ];
 
 impl ImageStore {
-    /// Writes the image for other programs: an OCI layout tar that also has the table of contents of `docker save`. A manifest
-    /// in Docker's format is converted, because podman and skopeo refuse it in a layout. That changes its digest.
+    /// Writes the image as an OCI layout tar archive that also contains the `manifest.json` of `docker save`.
+    /// A Docker-format manifest is converted to OCI, because podman and skopeo reject it in a layout. The
+    /// conversion changes its digest.
     pub fn save(&self, image: &Image, reference: &Reference, writer: impl Write) -> io::Result<()> {
         let _shared = self.share()?;
         let text = std::fs::read_to_string(self.blob_path(image.own_manifest()))?;

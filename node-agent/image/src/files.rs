@@ -1,7 +1,9 @@
-//! The files of an image as a container sees them, without a mount: the rules of overlayfs, applied to unpacked layers.
+//! Reads an image's files as a container would see them, without mounting: applies overlayfs semantics to the
+//! unpacked layers.
 //!
-//! The kernel never follows a symbolic link of the image here. Links are read and resolved as text, so they can't lead
-//! to a file of the node. Nothing changes an unpacked layer, so nothing can replace a directory by a link meanwhile.
+//! The kernel never follows the image's symlinks here. They are read and resolved in user space, so they
+//! can't escape to the node's files. Unpacked layers are immutable, so a directory can't be swapped for a
+//! symlink during a lookup.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -12,29 +14,30 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 
-/// The attribute of a directory that hides what lower layers have in it.
+/// The xattr that marks a directory as opaque, hiding its contents in lower layers.
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
-/// The attribute of a layer's root that remembers [`Files::high_owners`].
+/// The xattr on a layer's root that caches [`Files::high_owners`].
 const HIGH_OWNERS: &str = "trusted.dray.high-owners";
-/// How many high owners of one layer are listed.
+/// Maximum number of UIDs and GIDs above 65535 recorded per layer.
 const HIGH_OWNERS_MAX: usize = 256;
-/// How many symbolic links one path may pass (path_resolution(7)).
+/// Maximum number of symlinks followed while resolving one path (path_resolution(7)).
 const LINKS_MAX: usize = 40;
 
-/// The files of a stack of layers.
+/// A merged, read-only view of a stack of unpacked layers.
 #[derive(Clone, Copy, Debug)]
 pub struct Files<'a> {
     layers: &'a [PathBuf],
 }
 
 impl<'a> Files<'a> {
-    /// Looks at unpacked layers, the lowest first.
+    /// Creates a view of `layers`, ordered lowest first.
     pub fn new(layers: &'a [PathBuf]) -> Self {
         Self { layers }
     }
 
-    /// The absolute path without symbolic links that `path` leads to, whether a file is there or not. Links at and below the
-    /// mount points `covered` aren't followed. A path with a loop is returned as it is.
+    /// Resolves `path` to an absolute path without symlinks, whether or not the file exists. Symlinks at or
+    /// below the mount points in `covered` are not followed. A path with a symlink loop is returned
+    /// unchanged.
     pub fn resolve(&self, path: &Path, covered: &[PathBuf]) -> PathBuf {
         let mut left: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
         let (mut reached, mut links) = (PathBuf::from("/"), 0);
@@ -56,25 +59,25 @@ impl<'a> Files<'a> {
         reached
     }
 
-    /// The kind, owner and mode of what a path leads to.
+    /// Returns the metadata of the file at `path`, following symlinks within the image.
     pub fn metadata(&self, path: &Path) -> Option<Metadata> {
         self.find(&self.resolve(path, &[]))?.symlink_metadata().ok()
     }
 
-    /// Opens what a path leads to, if that is a regular file.
+    /// Opens `path`, following symlinks within the image. Returns `None` unless it is a regular file.
     pub fn open(&self, path: &Path) -> Option<File> {
         let file = self.find(&self.resolve(path, &[]))?;
         file.symlink_metadata().ok()?.is_file().then(|| File::open(file).ok())?
     }
 
-    /// The first bytes of a regular file. Anything else has none.
+    /// Returns the first `bytes` bytes of a regular file, or nothing for any other path.
     pub fn head(&self, path: &Path, bytes: u64) -> io::Result<Vec<u8>> {
         let mut head = Vec::new();
         self.open(path).map(|file| file.take(bytes).read_to_end(&mut head)).transpose()?;
         Ok(head)
     }
 
-    /// The user and group ids above 65535 that own something in one of the layers.
+    /// Returns the UIDs and GIDs above 65535 that own a file in any layer.
     pub fn high_owners(&self) -> io::Result<BTreeSet<u32>> {
         let of_layers: io::Result<Vec<_>> = self.layers.iter().map(|layer| high_owners(layer)).collect();
         Ok(of_layers?.into_iter().flatten().collect())
@@ -84,14 +87,15 @@ impl<'a> Files<'a> {
         self.sources(path).into_iter().next()
     }
 
-    /// Where the layers have a path without links, the highest first. Only a directory can come from several layers.
+    /// Returns the layer entries that provide a symlink-free `path`, topmost first. Only a directory can come
+    /// from several layers.
     pub(crate) fn sources(&self, path: &Path) -> Vec<PathBuf> {
         let roots: Vec<_> = self.layers.iter().rev().cloned().collect();
         path.iter().filter(|name| *name != "/").fold(roots, |parents, name| children(&parents, name))
     }
 }
 
-/// Looks a name up in the directories that overlayfs merges.
+/// Looks up `name` in the directories that overlayfs would merge, honoring whiteouts and opaque directories.
 fn children(parents: &[PathBuf], name: &OsStr) -> Vec<PathBuf> {
     let is_directory = |path: &&PathBuf| path.symlink_metadata().is_ok_and(|found| found.is_dir());
     let mut found = Vec::new();
@@ -115,7 +119,8 @@ pub(crate) fn is_marked(path: &Path, attribute: &str) -> bool {
     lgetxattr(path, attribute, &mut [0_u8; 1][..]).is_ok()
 }
 
-/// Looks at all files of a layer when it is first asked for, and remembers the result.
+/// Returns a layer's UIDs and GIDs above 65535. The first call scans the layer and caches the result in an
+/// xattr.
 fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
     let mut noted = [0_u8; HIGH_OWNERS_MAX * size_of::<u32>()];
     if let Ok(length) = lgetxattr(layer, HIGH_OWNERS, &mut noted[..]) {
@@ -125,12 +130,12 @@ fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
     walk(layer, |_, found| owners.extend([found.uid(), found.gid()]))?;
     let high: BTreeSet<u32> = owners.range(65_536..).take(HIGH_OWNERS_MAX).copied().collect();
     let note: Vec<u8> = high.iter().flat_map(|id| id.to_le_bytes()).collect();
-    // Without the note, the next call looks at the files again.
+    // Best effort: if caching fails, the next call scans the layer again.
     let _noted = lsetxattr(layer, HIGH_OWNERS, &note, XattrFlags::empty());
     Ok(high)
 }
 
-/// Visits everything below the root of a layer.
+/// Calls `visit` for every entry below a layer's root.
 pub(crate) fn walk(root: &Path, mut visit: impl FnMut(&fs::DirEntry, &Metadata)) -> io::Result<()> {
     let mut left = vec![root.to_owned()];
     while let Some(dir) = left.pop() {

@@ -1,4 +1,4 @@
-//! Removes what nothing needs any more: blobs and layers that no named image has.
+//! Garbage collection: removes the blobs and unpacked layers that no named image references.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,44 +10,41 @@ use crate::durable::Lock;
 use crate::image::ImageError;
 use crate::store::{ImageStore, StoreError, io_error};
 
-/// What garbage collection did.
+/// The blobs and layers that a garbage collection removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// Blobs removed.
     pub blobs: BTreeSet<Digest>,
-    /// Unpacked layers removed.
+    /// Diff IDs of the removed unpacked layers.
     pub layers: BTreeSet<Digest>,
-    /// Bytes of the removed blobs.
+    /// Total size of the removed blobs.
     pub blob_bytes: u64,
 }
 
-/// Why nothing, or not everything, was removed.
+/// An error that prevented some or all of a garbage collection.
 #[derive(Debug, thiserror::Error)]
 pub enum GarbageError {
-    /// An import, unpacking or export is going on; try again later.
+    /// An import, unpack or export is in progress. Retry later.
     #[error("the image store is busy")]
     Busy,
     /// The store could not be read.
-    #[error("collect garbage")]
+    #[error("failed to garbage-collect images")]
     Store(#[from] StoreError),
-    /// An image's documents could not be read, so what it needs is unknown. Nothing was removed.
-    #[error("collect garbage: image {manifest}")]
+    /// An image's manifest or config is unreadable, so its blobs are unknown. Nothing was removed.
+    #[error("failed to garbage-collect images: cannot read image {manifest}")]
     Image {
-        /// The image's manifest.
         manifest: Digest,
-        /// Why.
         #[source]
         cause: ImageError,
     },
-    /// Some things could not be removed; everything else was.
-    #[error("collect garbage: {} could not be removed, first {}", failures.len(), failures[0].0.display())]
+    /// Some blobs or layers could not be removed. All others were.
+    #[error("failed to remove {} unused blobs or layers, starting with {}", failures.len(), failures[0].0.display())]
     Remove {
-        /// What, and why not; at least one.
+        /// Each path that could not be removed, with its error. Never empty.
         failures: Vec<(PathBuf, io::Error)>,
     },
 }
 
-/// Everything that must stay.
+/// The blobs and layers that named images reference, which must be kept.
 #[derive(Default)]
 struct Needed {
     blobs: BTreeSet<Digest>,
@@ -55,7 +52,8 @@ struct Needed {
 }
 
 impl ImageStore {
-    /// Removes blobs and layers that no named image needs. Does not wait for others at work.
+    /// Removes the blobs and layers that no named image references. Fails with [`GarbageError::Busy`] instead
+    /// of waiting if the store is in use.
     pub fn collect_garbage(&self) -> Result<Collected, GarbageError> {
         let path = self.lock_path();
         let lock = Lock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
@@ -79,7 +77,8 @@ impl ImageStore {
             let image = self
                 .image(&manifest)
                 .map_err(|cause| GarbageError::Image { manifest: manifest.clone(), cause })?;
-            // The layer of an image's implied directories is named after its manifest.
+            // The synthetic layer that holds an image's implied directories is named after the manifest
+            // digest.
             needed.layers.insert(manifest.clone());
             needed.blobs.insert(manifest);
             needed.blobs.extend(image.blobs().map(|blob| blob.digest.clone()));
@@ -89,7 +88,7 @@ impl ImageStore {
     }
 }
 
-/// Tries everything and remembers what failed.
+/// The sweep phase of a garbage collection. Continues past removal errors and collects them.
 #[derive(Default)]
 struct Sweep {
     tmp: PathBuf,
@@ -102,7 +101,7 @@ impl Sweep {
         let mut removed = BTreeSet::new();
         for entry in fs::read_dir(dir).map_err(|cause| io_error("list", dir, cause))? {
             let entry = entry.map_err(|cause| io_error("list", dir, cause))?;
-            // What is not called by a digest is not ours.
+            // Entries that aren't named after a digest were not created by the store.
             let Some(digest) = entry.file_name().to_str().and_then(Digest::from_hex) else { continue };
             if keep.contains(&digest) {
                 continue;
@@ -118,7 +117,7 @@ impl Sweep {
     fn remove(&mut self, entry: &fs::DirEntry) -> io::Result<()> {
         let metadata = entry.metadata()?;
         if metadata.is_dir() {
-            // Out of sight first: a crash must not leave half a layer under the name of a whole one.
+            // Rename first, so that a crash can't leave a partial layer under a valid layer name.
             let gone = self.tmp.join(entry.file_name());
             fs::rename(entry.path(), &gone)?;
             return fs::remove_dir_all(gone);

@@ -1,20 +1,20 @@
-//! The HEALTHCHECK of an image. Docker writes it into the configuration; the image specification doesn't know it.
+//! Parses an image's `HEALTHCHECK`, a Docker extension to the OCI image config.
 
 use serde::Deserialize;
 use std::time::Duration;
 
-/// The command by which an image says whether its program works.
+/// An image's health check command and timing. `None` means that the image doesn't set the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Healthcheck {
-    /// The program and its arguments.
+    /// The executable and its arguments.
     pub command: Vec<String>,
-    /// The time from one check to the next, if the image says it.
+    /// Time between checks.
     pub interval: Option<Duration>,
-    /// How long the command may take, if the image says it.
+    /// Timeout of a single check.
     pub timeout: Option<Duration>,
-    /// How long failures don't count after a start, if the image says it.
+    /// Time after startup during which failures don't count.
     pub start_period: Option<Duration>,
-    /// How many failures in a row count, if the image says it.
+    /// Number of consecutive failures that make the container unhealthy.
     pub retries: Option<u32>,
 }
 
@@ -29,7 +29,7 @@ struct Config {
     healthcheck: Option<Written>,
 }
 
-/// Times are in nanoseconds; zero means that the image doesn't say it.
+/// The health check as Docker serializes it. Durations are in nanoseconds, and zero means unset.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Written {
@@ -41,8 +41,8 @@ struct Written {
 }
 
 impl Healthcheck {
-    /// Reads it from an image's configuration. `None` if there is none, if the image switches that of its base off, or if it
-    /// can't be understood: that is no reason to refuse the image.
+    /// Parses the health check from an image's config. Returns `None` if it is absent, disabled (`NONE`) or
+    /// malformed; a malformed health check doesn't invalidate the image.
     pub(crate) fn read(configuration: &[u8]) -> Option<Healthcheck> {
         let written = serde_json::from_slice::<Configuration>(configuration).ok()?.config?.healthcheck?;
         let time = |nanos: u64| Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero());

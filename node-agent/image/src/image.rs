@@ -1,4 +1,4 @@
-//! An image in the store: its manifest and configuration, read and checked.
+//! Loads and validates an image's manifest and config.
 
 use crate::digest::{Blob, Digest, DigestError};
 use std::{fs, io};
@@ -10,97 +10,87 @@ use crate::healthcheck::Healthcheck;
 use crate::manifest::{Manifest, Platform, PlatformError};
 use crate::store::ImageStore;
 
-/// Manifests and configurations are small; more than this is an attack or a mistake.
+/// Maximum size of a manifest or config. Real ones are small, so anything larger is an attack or a mistake.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
-/// An image whose manifest, configuration and layer blobs are all in the store.
+/// An image whose manifest, config and layer blobs are all in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// Digest of the manifest; the image's identity. An image that was pulled by the digest of an index has that digest here.
+    /// The manifest digest, which identifies the image. For an image pulled by index digest, this is the
+    /// index digest.
     pub manifest: Digest,
-    /// If `manifest` is an index: the manifest in it for this machine.
+    /// If `manifest` is an index, the manifest selected from it for this platform.
     pub chosen: Option<Blob>,
-    /// The processor it is built for, in the specification's words (`amd64`, `arm64`).
+    /// The CPU architecture, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
-    /// The configuration blob.
     pub config_blob: Blob,
-    /// How to run it.
+    /// The image's execution defaults.
     pub config: ImageConfig,
-    /// From the base up.
+    /// The layers, base layer first.
     pub layers: Vec<Layer>,
 }
 
 /// One layer of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
-    /// The layer as it came, compressed or not.
+    /// The layer's blob as it was received, compressed or not.
     pub blob: Blob,
-    /// Digest of its uncompressed tar; names the unpacked directory.
+    /// Digest of the layer's uncompressed tar. Also the name of its unpacked directory.
     pub diff_id: Digest,
 }
 
-/// Why an image's documents make no image.
+/// An error loading an image from its manifest and config.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// A document could not be read.
-    #[error("read {document} {digest}")]
+    /// The manifest or config could not be read.
+    #[error("failed to read {document} {digest}")]
     Read {
         /// `manifest` or `configuration`.
         document: &'static str,
-        /// Its digest.
         digest: Digest,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// A document is not what it should be.
-    #[error("{document} {digest} cannot be understood")]
+    /// The manifest or config is malformed.
+    #[error("failed to parse {document} {digest}")]
     Parse {
         /// `manifest` or `configuration`.
         document: &'static str,
-        /// Its digest.
         digest: Digest,
-        /// Where.
         #[source]
         cause: serde_json::Error,
     },
-    /// A digest of another algorithm, or none at all.
-    #[error("{document} {digest} names a blob")]
+    /// The manifest or config contains a malformed or non-SHA-256 digest.
+    #[error("{document} {digest} has an invalid blob reference")]
     Digest {
         /// `manifest` or `configuration`.
         document: &'static str,
-        /// The document's digest.
+        /// Digest of the document that contains the invalid reference.
         digest: Digest,
-        /// The name it uses.
         #[source]
         cause: DigestError,
     },
-    /// A value in the configuration makes no sense.
-    #[error("configuration {digest}")]
+    /// The config contains an invalid value.
+    #[error("invalid image config {digest}")]
     Config {
-        /// The configuration's digest.
         digest: Digest,
-        /// Which value.
         #[source]
         cause: ConfigError,
     },
-    /// An index has nothing for this machine.
+    /// The index has no manifest for this platform.
     #[error(transparent)]
     Platform(#[from] PlatformError),
-    /// Manifest and configuration disagree.
-    #[error("manifest {digest} has {layers} layers, its configuration has {diff_ids}")]
+    /// The manifest and the config list different numbers of layers.
+    #[error("manifest {digest} lists {layers} layers, but its config lists {diff_ids}")]
     LayerCount {
-        /// The manifest's digest.
         digest: Digest,
-        /// Layers in the manifest.
         layers: usize,
-        /// Layers in the configuration.
         diff_ids: usize,
     },
 }
 
 impl ImageStore {
-    /// Reads an image by its manifest's digest, as [`list`](Self::list) gives it.
+    /// Loads an image by its manifest digest, as returned by [`list`](Self::list).
     pub fn image(&self, manifest: &Digest) -> Result<Image, ImageError> {
         Image::read(manifest, |blob| fs::read(self.blob_path(blob)))
     }
@@ -130,17 +120,17 @@ impl Image {
         Ok(Self { manifest: digest.clone(), chosen, architecture, config_blob, config, layers })
     }
 
-    /// The digest of the manifest that lists the image's layers.
+    /// The digest of the platform-specific manifest that lists the image's layers, never that of an index.
     pub fn own_manifest(&self) -> &Digest {
         self.chosen.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
     }
 
-    /// All blobs besides the manifest.
+    /// Returns all of the image's blobs except the top-level manifest or index.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
         self.chosen.iter().chain([&self.config_blob]).chain(self.layers.iter().map(|layer| &layer.blob))
     }
 
-    /// Bytes of all blobs besides the manifest.
+    /// Total size of [`blobs`](Self::blobs), in bytes.
     pub fn size_bytes(&self) -> u64 {
         self.blobs().map(|blob| blob.size).sum()
     }

@@ -1,8 +1,8 @@
-//! Brings images into the store: OCI layouts and Docker archives (tar, compressed or not, or a directory), plain root
-//! file systems.
+//! Imports images from OCI layouts (tar archive or directory), Docker archives and plain root file system
+//! tars. Archives may be compressed.
 //!
-//! Everything is staged and verified first; an image becomes visible by its name, in the last step. A failed import
-//! leaves nothing.
+//! All blobs are staged and verified first. An image only becomes visible in the last step, when its
+//! reference is stored, so a failed import leaves nothing behind.
 
 mod commit;
 mod docker;
@@ -31,14 +31,14 @@ pub use self::commit::Commit;
 pub use self::error::ImportError;
 pub(crate) use self::oci::REF_NAME;
 
-/// How to import.
+/// Options for importing images.
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
-    /// What to call the image. `None`: what the archive calls it.
+    /// The name to give the image. If `None`, the names in the archive are used.
     pub reference: Option<Reference>,
-    /// Which of several platforms to take, in the specification's words (`amd64`, `arm64`).
+    /// The CPU architecture to select from a multi-platform image, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
-    /// The most bytes an archive's files may have together, decompressed.
+    /// Maximum total size of an archive's files after decompression.
     pub max_bytes: u64,
 }
 
@@ -48,24 +48,22 @@ impl Default for ImportOptions {
     }
 }
 
-/// An image that was imported.
+/// An imported image and the reference that it is stored under.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// The name it now has.
     pub reference: Reference,
-    /// The image.
     pub image: Image,
 }
 
-/// An image found in the source: a staged manifest and the names the source has for it.
+/// An image found in the import source: its staged manifest and the names that the source gives it.
 struct Candidate {
     manifest: Digest,
     names: Vec<String>,
 }
 
 impl ImageStore {
-    /// Imports the images of an archive: an OCI layout or what `docker save` wrote, plain, gzip or zstd. The result
-    /// has an entry for each name.
+    /// Imports the images in an OCI layout or `docker save` archive, which may be uncompressed, gzip or zstd.
+    /// Returns one entry per image name.
     pub fn import(&self, reader: impl Read, options: &ImportOptions) -> Result<Vec<Imported>, ImportError> {
         let mut staging = Staging::begin(self, options.max_bytes).map_err(ImportError::Begin)?;
         let source = Source::read_archive(reader, &mut staging)?;
@@ -82,7 +80,7 @@ impl ImageStore {
         self.import_source(&Source::open_directory(path)?, staging, options)
     }
 
-    /// Makes an image of one layer out of a root file system's tar.
+    /// Creates a single-layer image from a tar of a root file system.
     pub fn import_rootfs(
         &self,
         reader: impl Read,
@@ -114,7 +112,8 @@ impl ImageStore {
         Ok(imported)
     }
 
-    /// Blobs first, names last: a name never leads to a blob that is not there.
+    /// Moves the staged images into the store. Blobs are committed before names, so a name never refers to a
+    /// missing blob.
     fn publish(&self, staging: &mut Staging<'_>, imported: &[Imported]) -> Result<(), ImportError> {
         let mut names = Vec::new();
         for Imported { reference, image } in imported {
@@ -139,7 +138,7 @@ fn find_images(
     docker::find_images(source, staging)?.ok_or(ImportError::NotAnImage)
 }
 
-/// Which images to import, and under which names.
+/// Selects the images to import and the name of each.
 fn choose(
     candidates: Vec<Candidate>,
     wanted: Option<&Reference>,
@@ -172,7 +171,7 @@ fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(Digest, Reference)>, Im
     if named.is_empty() { Err(ImportError::Nameless) } else { Ok(named) }
 }
 
-/// Reads a staged image and checks that nothing of it is missing.
+/// Loads a staged image and verifies its architecture and that all of its blobs are present.
 fn check_image(
     manifest: &Digest,
     reference: Reference,
@@ -198,7 +197,7 @@ fn check_image(
     Ok(Imported { reference, image })
 }
 
-/// Stages a document of our own. Keys are sorted, so that equal values have equal digests.
+/// Stages a generated JSON document. Keys are sorted, so that equal values have equal digests.
 fn stage_json(what: &str, value: &impl Serialize, staging: &mut Staging<'_>) -> Result<Digest, ImportError> {
     let sorted = serde_json::to_value(value).and_then(|value| serde_json::to_vec(&value));
     let bytes = sorted.map_err(|cause| ImportError::Document { path: what.to_owned(), cause })?;

@@ -1,7 +1,8 @@
-//! The images of a node: a store in a directory, filled from archives or blob by blob, unpacked into overlay layers.
+//! A node's image store: a directory that is filled from archives or blob by blob, and whose images are
+//! unpacked into overlayfs layers.
 //!
-//! Owns: verifying, storing and unpacking images, and sending them to another node. Must never: run anything, mount
-//! anything, or trust what an archive says about itself. Everything blocks; readers and writers are `std::io`.
+//! This crate verifies, stores, unpacks and exports images. It never runs or mounts anything, and never
+//! trusts an archive's own metadata. All calls block and use `std::io` readers and writers.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {

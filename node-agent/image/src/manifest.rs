@@ -1,4 +1,4 @@
-//! Manifests and indexes as registries send them, and the choice of an index's manifest for a processor.
+//! Image manifests and indexes as served by registries, and platform selection from an index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,61 +11,55 @@ use crate::digest::{Blob, Digest};
 /// The media type of an OCI image manifest.
 pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// A manifest or an index, in the format of OCI or of Docker.
+/// An image manifest or index, in OCI or Docker format.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Manifest {
-    /// The format, if the document says it.
     pub media_type: Option<String>,
-    /// The manifests that an index lists. A manifest has none.
+    /// The manifests listed by an index. `None` for a manifest.
     pub manifests: Option<Vec<Descriptor>>,
-    /// The configuration. An index has none.
+    /// The image config of a manifest. `None` for an index.
     pub config: Option<Descriptor>,
-    /// The layers, from the base up.
+    /// The layers of a manifest, base layer first.
     pub layers: Option<Vec<Descriptor>>,
 }
 
-/// What a manifest or an index says of a blob.
+/// An OCI content descriptor: a reference to a blob from a manifest or index.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
-    /// The blob's format.
     #[serde(default)]
     pub media_type: String,
-    /// The digest of the blob's bytes.
     pub digest: Digest,
-    /// The number of the blob's bytes.
+    /// Size of the blob in bytes.
     pub size: u64,
-    /// The machines that a manifest in an index is for.
+    /// The target platform, for a manifest listed in an index.
     pub platform: Option<Platform>,
-    /// Free-form remarks.
     pub annotations: Option<BTreeMap<String, String>>,
 }
 
-/// A kind of machine, written as `linux/amd64` or `linux/amd64/v3`.
+/// An image's target platform, written as `linux/amd64` or `linux/amd64/v3`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Platform {
-    /// The operating system.
     pub os: String,
-    /// The processor, in the specification's words.
+    /// The CPU architecture, by its OCI name.
     pub architecture: String,
-    /// The generation of the processor.
+    /// The CPU variant, such as `v3`.
     pub variant: Option<String>,
 }
 
-/// An index has no manifest for a platform.
+/// The error returned when an index has no manifest for the requested platform.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("there is no image for {wanted}, only for: {}", offered.join(", "))]
+#[error("no image found for platform {wanted} (available: {})", offered.join(", "))]
 pub struct PlatformError {
-    /// The platform that was asked for.
     pub wanted: String,
-    /// The platforms that there are images for.
+    /// The platforms that the index has images for.
     pub offered: Vec<String>,
 }
 
 impl Manifest {
-    /// The manifest that an index has for a platform; `None` if this document is no index. If the platform names no
-    /// variant, the lowest is chosen, because it runs on most processors.
+    /// Selects the manifest for `wanted` from an index. Returns `None` if this document is not an index. If
+    /// `wanted` has no variant, the lowest variant is selected, because it runs on the most CPUs.
     pub fn choose(&self, wanted: &Platform) -> Result<Option<Blob>, PlatformError> {
         let Some(listed) = &self.manifests else { return Ok(None) };
         let fitting =
@@ -82,19 +76,19 @@ impl Manifest {
 }
 
 impl Descriptor {
-    /// The blob that is described.
+    /// Returns the digest and size of the described blob.
     pub fn blob(&self) -> Blob {
         Blob { digest: self.digest.clone(), size: self.size }
     }
 }
 
 impl Platform {
-    /// This machine.
+    /// Returns the platform of this machine.
     pub fn host() -> Self {
         Self { os: "linux".into(), architecture: host_architecture().into(), variant: None }
     }
 
-    /// Whether an image for this platform is what `wanted` asks for.
+    /// Whether an image built for this platform satisfies `wanted`.
     pub fn fits(&self, wanted: &Self) -> bool {
         (&self.os, &self.architecture) == (&wanted.os, &wanted.architecture)
             && (wanted.variant.is_none() || self.variant == wanted.variant)
@@ -108,7 +102,7 @@ impl FromStr for Platform {
         let (os, architecture, variant) = match text.split('/').collect::<Vec<_>>()[..] {
             [os, architecture] => (os, architecture, None),
             [os, architecture, variant] => (os, architecture, Some(variant.to_owned())),
-            _ => return Err(format!("{text:?} is not a platform: write linux/amd64 or linux/amd64/v3")),
+            _ => return Err(format!("invalid platform {text:?}: expected a value like linux/amd64 or linux/amd64/v3")),
         };
         Ok(Self { os: os.into(), architecture: architecture.into(), variant })
     }
@@ -121,7 +115,7 @@ impl fmt::Display for Platform {
     }
 }
 
-/// This machine's architecture in the specification's words.
+/// Returns the OCI name of this machine's CPU architecture.
 pub(crate) fn host_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

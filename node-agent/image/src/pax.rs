@@ -1,24 +1,24 @@
-//! The extended records of a tar entry (pax(1), "pax Extended Header"). Pure.
+//! Parses the pax extended header records of a tar entry (pax(1), "pax Extended Header").
 //!
-//! The `tar` crate ends a record at the first line feed. But file capabilities and ACLs are binary, and may contain that
-//! byte. So the records are read here, by their lengths.
+//! The `tar` crate ends a record at the first line feed, but file capabilities and ACLs are binary and may
+//! contain that byte. This parser uses each record's length prefix instead.
 
 use std::io;
 
 use tar::{EntryType, Header};
 
-/// A tar archive consists of blocks of this size.
+/// Size of a tar block.
 pub(crate) const BLOCK_BYTES: usize = 512;
 
-/// The keys and values of one entry, in the archive's order.
+/// The pax key-value records of one tar entry, in archive order.
 #[derive(Debug, Default)]
 pub(crate) struct Records<'a>(Vec<(&'a [u8], &'a [u8])>);
 
 impl<'a> Records<'a> {
-    /// Finds the records in the bytes between the content of one entry and the content of the next.
+    /// Extracts the records from the raw bytes between the content of one entry and the content of the next.
     pub(crate) fn of_headers(bytes: &'a [u8]) -> io::Result<Self> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed extended header");
-        // The padding of the entry before comes first.
+        // Skip the previous entry's padding.
         let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
         while let Some((header, after)) = rest.split_at_checked(BLOCK_BYTES) {
             let header = Header::from_byte_slice(header);
@@ -36,7 +36,7 @@ impl<'a> Records<'a> {
         Ok(Self::default())
     }
 
-    /// Each record is `LENGTH KEY=VALUE` and a line feed. The length is that of the whole record.
+    /// Parses records of the form `LENGTH KEY=VALUE\n`, where `LENGTH` covers the whole record.
     fn parse(mut bytes: &'a [u8]) -> Option<Self> {
         let mut records = Vec::new();
         while !bytes.is_empty() {
@@ -50,7 +50,7 @@ impl<'a> Records<'a> {
         Some(Self(records))
     }
 
-    /// The last value of a key.
+    /// Returns the last value recorded for `key`.
     pub(crate) fn get(&self, key: &str) -> Option<&'a [u8]> {
         self.0.iter().rfind(|(name, _)| *name == key.as_bytes()).map(|(_, value)| *value)
     }
@@ -60,7 +60,7 @@ impl<'a> Records<'a> {
     }
 }
 
-/// Reads a decimal number.
+/// Parses a decimal number.
 pub(crate) fn number(digits: &[u8]) -> Option<u64> {
     str::from_utf8(digits).ok()?.parse().ok()
 }

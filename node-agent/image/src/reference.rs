@@ -1,8 +1,9 @@
-//! What a user calls an image: `[host[:port]/]name[:tag][@digest]`.
+//! Image references of the form `[host[:port]/]name[:tag][@digest]`.
 //!
-//! Strict: a text either follows the grammar of the OCI distribution specification or is refused with the part that
-//! is wrong. Normalised as `docker` shows it: without a tag and a digest, the tag is `latest`, and what other programs
-//! call `docker.io/library/redis` is `redis`. `dray_model::image` has the same rule for manifests.
+//! Parsing is strict: a reference that violates the grammar of the OCI distribution specification is rejected
+//! with an error that names the invalid part. References are normalized the way `docker` displays them: the
+//! tag defaults to `latest` if there is neither tag nor digest, and `docker.io/library/redis` becomes
+//! `redis`. `dray_model::image` applies the same rule to workload manifests.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +16,7 @@ const DEFAULT_TAG: &str = "latest";
 const MAX_NAME: usize = 255;
 const MAX_TAG: usize = 128;
 
-/// A parsed, normalised image reference.
+/// A parsed, normalized image reference.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Reference {
@@ -24,51 +25,44 @@ pub struct Reference {
     digest: Option<Digest>,
 }
 
-/// Why a text is not an image reference.
+/// An error parsing an image reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReferenceError {
-    /// Name, tag or digest is empty although its separator is there.
-    #[error("image reference `{text}`: the {part} is empty")]
+    /// The name is empty, or a separator is followed by an empty tag or digest.
+    #[error("invalid image reference `{text}`: the {part} is empty")]
     Empty {
-        /// The whole reference.
         text: String,
-        /// Which part.
+        /// `name`, `tag` or `digest`.
         part: &'static str,
     },
-    /// The name breaks the grammar.
+    /// A component of the name violates the reference grammar.
     #[error(
-        "image reference `{text}`: bad name part `{part}`: lowercase letters and digits, separated by \
-         `.`, `_`, `__` or dashes"
+        "invalid image reference `{text}`: name component `{part}` must consist of lowercase letters and digits, \
+        separated by `.`, `_`, `__` or dashes"
     )]
     Name {
-        /// The whole reference.
         text: String,
         /// The offending path component.
         part: String,
     },
     /// The name is too long.
-    #[error("image reference `{text}`: the name is longer than {MAX_NAME} bytes")]
+    #[error("invalid image reference `{text}`: the name exceeds {MAX_NAME} bytes")]
     Long {
-        /// The whole reference.
         text: String,
     },
-    /// The tag breaks the grammar.
+    /// The tag violates the reference grammar.
     #[error(
-        "image reference `{text}`: bad tag `{tag}`: at most {MAX_TAG} letters, digits, `_`, `.` and `-`, not \
-         starting with `.` or `-`"
+        "invalid image reference `{text}`: tag `{tag}` must be at most {MAX_TAG} letters, digits, `_`, `.` or `-`, \
+        and must not start with `.` or `-`"
     )]
     Tag {
-        /// The whole reference.
         text: String,
-        /// The offending tag.
         tag: String,
     },
-    /// The digest is not a SHA-256 one.
-    #[error("image reference `{text}`")]
+    /// The digest is not a valid SHA-256 digest.
+    #[error("invalid image reference `{text}`")]
     Digest {
-        /// The whole reference.
         text: String,
-        /// What is wrong with the digest.
         #[source]
         cause: DigestError,
     },
@@ -90,12 +84,13 @@ impl Reference {
         self.digest.as_ref()
     }
 
-    /// What means this content for ever, wherever the name leads later: `redis:7@sha256:…`.
+    /// Returns this reference pinned to `digest`, such as `redis:7@sha256:…`. A pinned reference keeps
+    /// identifying the same content when the tag moves.
     pub fn pinned(&self, digest: &Digest) -> Self {
         Self { digest: Some(digest.clone()), ..self.clone() }
     }
 
-    /// What archives call it: by tag where it has one, else by digest.
+    /// Returns the form used in archives: the name with its tag, or with its digest if it has no tag.
     pub(crate) fn short(&self) -> Self {
         let digest = if self.tag.is_some() { None } else { self.digest.clone() };
         Self { name: self.name.clone(), tag: self.tag.clone(), digest }
@@ -148,13 +143,13 @@ impl fmt::Display for Reference {
     }
 }
 
-/// A name without what `docker` leaves out.
+/// Strips the default `docker.io/` and `library/` prefixes, as `docker` does.
 fn short(name: &str) -> &str {
     let path = name.strip_prefix("docker.io/").unwrap_or(name);
     path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path)
 }
 
-/// A colon before the last slash belongs to a host's port.
+/// Splits off the tag. A colon before the last slash introduces the host's port instead.
 fn split_tag(text: &str) -> (&str, Option<&str>) {
     match text.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
@@ -186,7 +181,8 @@ fn check_name(text: &str, name: &str) -> Result<(), ReferenceError> {
     }
 }
 
-/// The first component is a host where it could not be anything else: with a dot or a port, or `localhost`.
+/// Whether the first component of a name is a registry host: it must be `localhost` or contain a dot or a
+/// port.
 fn is_host(text: &str) -> bool {
     let (host, port) = match text.split_once(':') {
         Some((host, port)) => (host, Some(port)),
@@ -202,7 +198,7 @@ fn is_host(text: &str) -> bool {
     distinct && host.split('.').all(label) && port.is_none_or(|port| port.parse::<u16>().is_ok())
 }
 
-/// `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`
+/// Whether `text` is a valid path component: `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`.
 fn is_component(text: &str) -> bool {
     let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let ends = |b: Option<&u8>| b.is_some_and(|b| word(*b));

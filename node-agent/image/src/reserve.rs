@@ -1,40 +1,41 @@
-//! Keeps a part of a disk free. The node needs that room for its records and for logs.
+//! Enforces a reserve of free disk space, which the node needs for its own state and logs.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
 
-/// How many bytes may pass between two looks at the disk.
+/// Number of bytes read between two checks of the free disk space.
 const LOOK_EVERY_BYTES: usize = 256 << 10;
 
-/// The free space that nothing may take which arrives from outside.
+/// Free disk space that incoming data, such as images, must not use up.
 #[derive(Clone, Debug)]
 pub struct Reserve {
-    /// A directory on the disk.
+    /// Any directory on the file system to check.
     pub dir: PathBuf,
-    /// How much stays free.
+    /// Number of bytes to keep free.
     pub bytes: u64,
 }
 
 impl Reserve {
-    /// How many bytes are free, the reserve included.
+    /// Returns the file system's free bytes, including the reserve.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         // A tmpfs without a limit reports zero blocks.
         Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
     }
 
-    /// An error if less than the reserve is free.
+    /// Fails with `StorageFull` if less than the reserve is free.
     pub fn check(&self) -> io::Result<()> {
         if self.free_bytes()? >= self.bytes {
             return Ok(());
         }
         let (dir, mib) = (self.dir.display(), self.bytes >> 20);
         let text =
-            format!("the disk of {dir} has no room beyond its reserve of {mib} MiB (`limits.disk_reserve`)");
+            format!("insufficient disk space for {dir}: less than the reserve of {mib} MiB is free (`limits.disk_reserve`)");
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
-    /// Wraps a reader whose bytes are written to the disk. Reading fails when the reserve is reached.
+    /// Wraps a reader whose data is being written to this disk. Reads fail once free space drops below the
+    /// reserve.
     pub fn guard<R: Read>(&self, inner: R) -> impl Read {
         Guarded { inner, reserve: self, unchecked_bytes: LOOK_EVERY_BYTES }
     }

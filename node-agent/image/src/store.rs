@@ -1,16 +1,16 @@
-//! The store: a directory of verified blobs, unpacked layers, and names for images.
+//! The image store's directory layout: verified blobs, unpacked layers and image references.
 //!
 //! ```text
 //! references.json      reference -> manifest digest
-//! blobs/sha256/<hex>   manifests, configurations, layers as they came; complete and verified if present
-//! layers/<hex>/        a layer unpacked with plain ids, by diff id; complete if present
-//! tmp/                 work in progress; whatever lies here without a lock is garbage
+//! blobs/sha256/<hex>   manifests, configs and layers as received; complete and verified if present
+//! layers/<hex>/        an unpacked layer with unmapped IDs, by diff ID; complete if present
+//! tmp/                 work in progress; garbage if no one holds the lock
 //! lock                 shared by importers and unpackers, exclusive for garbage collection
 //! references.lock      exclusive while references.json is replaced
 //! ```
 //!
-//! Nothing under `blobs/` and `layers/` is ever changed in place: things appear by rename, after an fsync, and go
-//! only by garbage collection. Any number of processes and threads may use one store.
+//! Nothing under `blobs/` or `layers/` is modified in place: entries are added by fsync and rename, and
+//! removed only by garbage collection. Any number of processes and threads can share a store.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -32,26 +32,22 @@ pub struct ImageStore {
     pub(crate) reserve: Reserve,
 }
 
-/// Why the store could not be read or its names not be changed.
+/// An error accessing the image store or updating its references.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// A file or directory of the store is not accessible.
-    #[error("image store: {action} {path}")]
+    #[error("image store: failed to {action} {path}")]
     Io {
-        /// What we were doing.
+        /// The failed operation, as a verb such as `read`.
         action: &'static str,
-        /// To what.
         path: PathBuf,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The table of names is damaged.
-    #[error("image store: {path} is damaged")]
+    /// `references.json` is corrupt.
+    #[error("image store: {path} is corrupt")]
     References {
-        /// The table's path.
         path: PathBuf,
-        /// Where it is damaged.
         #[source]
         cause: serde_json::Error,
     },
@@ -64,16 +60,16 @@ struct References {
 }
 
 impl ImageStore {
-    /// Opens the store, creating its directories where they are missing, and clears what a crash left behind.
+    /// Opens the store, creating any missing directories and removing leftovers from a crash.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let root: PathBuf = root.into();
         let store = Self { reserve: Reserve { dir: root.clone(), bytes: 0 }, root };
         for dir in [store.blobs_dir(), store.layers_dir(), store.tmp_dir()] {
-            // Private, because layers hold set-user-id programs that are nobody's on this host.
+            // Mode 0700, because layers contain setuid binaries that host users must not be able to run.
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             created.map_err(|cause| io_error("create", &dir, cause))?;
         }
-        // Someone else is at work: then what lies in tmp/ may be theirs.
+        // If another process holds the lock, the files in tmp/ may be in use.
         let path = store.lock_path();
         if let Some(_lock) = Lock::try_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))? {
             store.clear_tmp()?;
@@ -81,7 +77,7 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// Has the store refuse whatever would leave less than so many bytes free on its disk.
+    /// Makes the store reject writes once less than `bytes` of disk space is free.
     #[must_use]
     pub fn with_reserve(mut self, bytes: u64) -> Self {
         self.reserve.bytes = bytes;
@@ -93,13 +89,13 @@ impl ImageStore {
         &self.root
     }
 
-    /// All names with the digests of their manifests, in order.
+    /// Returns every image reference with its manifest digest.
     pub fn list(&self) -> Result<BTreeMap<Reference, Digest>, StoreError> {
         Ok(self.read_references()?.references)
     }
 
-    /// Forgets that a name leads to an image, or led to it; the content stays until
-    /// [`collect_garbage`](Self::collect_garbage). True if it was known.
+    /// Removes the current or former association of `reference` with `manifest`, and returns whether there
+    /// was one. The content remains until [`collect_garbage`](Self::collect_garbage) runs.
     pub fn remove(&self, reference: &Reference, manifest: &Digest) -> Result<bool, StoreError> {
         let pinned = reference.pinned(manifest);
         self.change_references(|references| {
@@ -109,7 +105,8 @@ impl ImageStore {
         })
     }
 
-    /// Gives another name to an image that has one; false if it has none.
+    /// Adds `reference` to an image that is already named in the store. Returns `false` if there is no such
+    /// image.
     pub fn name(&self, reference: &Reference, manifest: &Digest) -> Result<bool, StoreError> {
         let _shared = self.share().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         let known = self.list()?.values().any(|digest| digest == manifest);
@@ -119,7 +116,8 @@ impl ImageStore {
         Ok(known)
     }
 
-    /// Gives names to manifests that are already in the store. What a name led to before keeps it with its digest.
+    /// Points references at manifests that are already in the store. If a reference pointed to another image,
+    /// that image stays named by the reference pinned to its digest.
     pub(crate) fn name_images(&self, named: &[(Reference, Digest)]) -> Result<(), StoreError> {
         self.change_references(|references| {
             for (reference, digest) in named {
@@ -159,7 +157,7 @@ impl ImageStore {
         }
     }
 
-    /// Removes all work in progress. The caller holds the lock exclusively.
+    /// Empties `tmp/`. The caller must hold the store lock exclusively.
     pub(crate) fn clear_tmp(&self) -> Result<(), StoreError> {
         let dir = self.tmp_dir();
         let entries = fs::read_dir(&dir).map_err(|cause| io_error("list", &dir, cause))?;
@@ -175,17 +173,17 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Keeps garbage collection out while something is added.
+    /// Takes the store lock in shared mode, which blocks garbage collection.
     pub(crate) fn share(&self) -> io::Result<Lock> {
         Lock::wait(&self.lock_path(), Sharing::Shared)
     }
 
-    /// Where a blob is, if the store has it. The file must only be read.
+    /// Returns the path of a blob, whether or not it exists. The file must not be modified.
     pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.blobs_dir().join(digest.hex())
     }
 
-    /// Where a layer is, or will be once it is unpacked.
+    /// Returns the path of an unpacked layer, whether or not it exists yet.
     pub fn layer_path(&self, diff_id: &Digest) -> PathBuf {
         self.layers_dir().join(diff_id.hex())
     }

@@ -1,4 +1,4 @@
-//! Readers that watch what passes through them: hashing, limiting, and walking a tar without trusting it.
+//! Reader adapters for hashing and size limits, and iteration over untrusted tar archives.
 
 use std::cell::RefCell;
 use std::io::{self, Read};
@@ -6,10 +6,11 @@ use std::rc::Rc;
 
 use crate::digest::{Digest, Hasher};
 
-/// What one extended tar header (long names, PAX records) may take; the tar reader holds it in memory.
+/// Maximum size of an entry's extended tar headers (long names, PAX records), which the tar reader buffers in
+/// memory.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 
-/// Hashes and counts everything that is read through it.
+/// A reader that hashes and counts the bytes read through it.
 pub(crate) struct Hashing<R> {
     inner: R,
     hasher: Hasher,
@@ -21,7 +22,7 @@ impl<R: Read> Hashing<R> {
         Self { inner, hasher: Hasher::default(), bytes: 0 }
     }
 
-    /// The digest and length of all that was read.
+    /// Returns the digest and length of the data read.
     pub(crate) fn finish(self) -> (Digest, u64) {
         (self.hasher.finish(), self.bytes)
     }
@@ -36,7 +37,7 @@ impl<R: Read> Read for Hashing<R> {
     }
 }
 
-/// Fails, instead of ending, once more than its limit was read.
+/// A reader that fails once its limit is exceeded, unlike `Take`, which reports end of file.
 pub(crate) struct Limited<R> {
     inner: R,
     limit: u64,
@@ -58,20 +59,21 @@ impl<R: Read> Read for Limited<R> {
 }
 
 fn too_large(limit: u64) -> io::Error {
-    io::Error::new(io::ErrorKind::FileTooLarge, format!("more than the limit of {limit} bytes"))
+    io::Error::new(io::ErrorKind::FileTooLarge, format!("size exceeds the limit of {limit} bytes"))
 }
 
-/// Reads a small document whole; fails when it is larger than `limit` bytes.
+/// Reads a small document into memory. Fails if it is larger than `limit` bytes.
 pub(crate) fn read_document(reader: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut document = Vec::new();
     Limited::new(reader, limit).read_to_end(&mut document)?;
     Ok(document)
 }
 
-/// Keeps and limits what the tar reader reads while it looks for the next entry. An entry's content passes freely.
+/// A reader that records and limits the header bytes that the tar reader consumes between entries. Entry
+/// content passes through unchanged.
 pub(crate) struct Metered<R> {
     inner: R,
-    /// `None` while content is read.
+    /// The header bytes read so far, or `None` while an entry's content is being read.
     headers: Rc<RefCell<Option<Vec<u8>>>>,
 }
 
@@ -81,23 +83,23 @@ impl<R: Read> Read for Metered<R> {
         if let Some(headers) = self.headers.borrow_mut().as_mut() {
             headers.extend_from_slice(&buffer[..count]);
             if headers.len() as u64 > MAX_HEADER_BYTES {
-                return Err(io::Error::other("an entry's header is too large"));
+                return Err(io::Error::other("tar entry header is too large"));
             }
         }
         Ok(count)
     }
 }
 
-/// What stopped [`each_entry`].
+/// An error from [`each_entry`].
 pub(crate) enum WalkError<E> {
-    /// The archive itself: unreadable, truncated, or with too many entries.
+    /// The archive is unreadable, is truncated or has too many entries.
     Archive(io::Error),
-    /// The visitor.
+    /// The visitor callback returned an error.
     Visit(E),
 }
 
 impl<E> WalkError<E> {
-    /// Joins both kinds into the visitor's own error type.
+    /// Converts to the visitor's error type, mapping archive errors with `archive`.
     pub(crate) fn unify(self, archive: impl FnOnce(io::Error) -> E) -> E {
         match self {
             Self::Archive(cause) => archive(cause),
@@ -106,10 +108,10 @@ impl<E> WalkError<E> {
     }
 }
 
-/// An entry as [`each_entry`] shows it.
+/// A tar entry as passed to the visitor of [`each_entry`].
 pub(crate) type Entry<'a, R> = tar::Entry<'a, Metered<R>>;
 
-/// Visits a tar's entries in order, then reads the archive to its very end so that a hash covers all of it.
+/// Visits a tar's entries in order, then drains the reader so that a hash covers the entire archive.
 pub(crate) fn each_entry<R: Read, E>(
     reader: R,
     max_entries: u64,
@@ -118,7 +120,7 @@ pub(crate) fn each_entry<R: Read, E>(
     each_entry_with_headers(reader, max_entries, |entry, _| visit(entry))
 }
 
-/// Like [`each_entry`]. The visitor also gets the bytes of all headers that belong to the entry.
+/// Like [`each_entry`], but also passes the raw bytes of each entry's headers to the visitor.
 pub(crate) fn each_entry_with_headers<R: Read, E>(
     reader: R,
     max_entries: u64,
@@ -131,7 +133,7 @@ pub(crate) fn each_entry_with_headers<R: Read, E>(
         let mut entry = entry.map_err(WalkError::Archive)?;
         seen += 1;
         if seen > max_entries {
-            return Err(WalkError::Archive(io::Error::other(format!("more than {max_entries} entries"))));
+            return Err(WalkError::Archive(io::Error::other(format!("archive exceeds the limit of {max_entries} entries"))));
         }
         visit(&mut entry, &headers.take().unwrap_or_default()).map_err(WalkError::Visit)?;
         io::copy(&mut entry, &mut io::sink()).map_err(WalkError::Archive)?;

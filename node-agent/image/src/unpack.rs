@@ -4,9 +4,10 @@
 //! blob (gzip, zstd, plain) -> tmp/layer-*/root/ -> diff id checked -> syncfs -> rename to layers/<hex>/
 //! ```
 //!
-//! A layer directory is complete if it is there. It holds plain ids (a container's id range is applied at mount), and
-//! whiteouts in overlayfs' own form, so that only overlayfs as the host's root mounts it (`trusted.` attributes).
-//! Layers are shared by all images that have the same diff id. What depends on the other layers of an image is in [`stack`].
+//! A layer directory only exists once it is complete. It has unmapped UIDs and GIDs, because a container's ID
+//! range is applied at mount time. Whiteouts use overlayfs's native format with `trusted.` xattrs, so only
+//! the host's root can mount it. All images with the same diff ID share the layer; anything that depends on
+//! an image's other layers is in [`stack`].
 
 mod copy;
 mod entry;
@@ -34,12 +35,13 @@ pub use self::entry::EntryError;
 
 const READ_BUFFER: usize = 256 << 10;
 
-/// How much an image may unpack to. More is taken for an attack.
+/// Limits on an image's unpacked size, as protection against decompression bombs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnpackLimits {
-    /// Bytes of all uncompressed layers together. Also of the files of one layer, which holes can make larger.
+    /// Maximum total size of all uncompressed layers. Also limits the total file size within one layer, which
+    /// sparse files can make larger than the archive.
     pub max_bytes: u64,
-    /// Entries of one layer.
+    /// Maximum number of entries in one layer.
     pub max_entries: u64,
 }
 
@@ -49,82 +51,71 @@ impl Default for UnpackLimits {
     }
 }
 
-/// Why an image could not be unpacked. Layers that were complete stay, half a layer never does.
+/// An error unpacking an image. Completed layers are kept, and a partial layer never is.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
     /// The store could not be locked.
-    #[error("unpack image {image}")]
+    #[error("failed to lock the store to unpack image {image}")]
     Lock {
-        /// The image's manifest.
         image: Digest,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The layer of implied directories could not be made.
-    #[error("make the directories that the layers of image {image} imply")]
+    /// Creating the synthetic layer for directories that the image's layers only imply failed.
+    #[error("failed to create the implied parent directories of image {image}")]
     Implied {
-        /// The image's manifest.
         image: Digest,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The layers together are too large.
-    #[error("image {image} unpacks to more than the limit of {limit} bytes (`limits.image`)")]
+    /// The total size of the unpacked layers exceeds the limit.
+    #[error("unpacked size of image {image} exceeds the limit of {limit} bytes (`limits.image`)")]
     TooLarge {
-        /// The image's manifest.
         image: Digest,
-        /// The limit.
         limit: u64,
     },
-    /// One layer failed.
-    #[error("unpack layer {layer} of image {image}")]
+    /// Unpacking one of the layers failed.
+    #[error("failed to unpack layer {layer} of image {image}")]
     Layer {
-        /// The image's manifest.
         image: Digest,
-        /// The layer's blob.
+        /// Digest of the layer's blob.
         layer: Digest,
-        /// Why.
         #[source]
         cause: LayerError,
     },
 }
 
-/// Why a layer could not be unpacked.
+/// An error unpacking a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// No room or right for work in progress.
-    #[error("prepare a directory")]
+    /// Setting up the working directory failed, for example for lack of space or permission.
+    #[error("failed to prepare a directory for the layer")]
     Begin(#[source] io::Error),
-    /// The blob is unreadable, truncated, damaged or larger than the limit.
-    #[error("read the layer's archive")]
+    /// The blob is unreadable, truncated, corrupt or larger than the limit.
+    #[error("failed to read the layer archive")]
     Archive(#[source] io::Error),
-    /// One entry cannot be unpacked.
-    #[error("archive entry `{entry}`")]
+    /// An entry of the layer's archive could not be unpacked.
+    #[error("failed to unpack archive entry `{entry}`")]
     Entry {
-        /// The entry's path, as the archive has it.
+        /// The entry's path as written in the archive.
         entry: String,
-        /// Why.
         #[source]
         cause: EntryError,
     },
-    /// The uncompressed layer is not what the image's configuration says.
-    #[error("the uncompressed layer has the digest {actual}, expected {expected}")]
+    /// The uncompressed layer's digest doesn't match the diff ID in the image config.
+    #[error("diff ID mismatch: the uncompressed layer has digest {actual}, expected {expected}")]
     DiffId {
-        /// The configuration's diff id.
         expected: Digest,
-        /// The digest of what was unpacked.
         actual: Digest,
     },
-    /// The finished directory could not be put in its place.
-    #[error("store the unpacked layer")]
+    /// The unpacked directory could not be moved into the store.
+    #[error("failed to store the unpacked layer")]
     Publish(#[source] io::Error),
 }
 
 impl ImageStore {
-    /// Unpacks the layers that are not unpacked yet. Returns the directories of all, from the base up; overlayfs
-    /// wants them in the opposite order.
+    /// Unpacks any missing layers and returns the directories of all layers, base layer first. overlayfs
+    /// expects the opposite order.
     pub fn unpack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let lock_error = |cause| UnpackError::Lock { image: image.manifest.clone(), cause };
         let _shared = self.share().map_err(lock_error)?;
@@ -142,7 +133,8 @@ impl ImageStore {
         Ok(image.layers.iter().map(|layer| self.layer_path(&layer.diff_id)).collect())
     }
 
-    /// Returns the layer's uncompressed size.
+    /// Unpacks a layer if necessary, makes sure that its blob matches its diff ID, and returns its
+    /// uncompressed size.
     fn ensure_layer(&self, layer: &Layer, limits: &UnpackLimits) -> Result<u64, LayerError> {
         let open = || File::open(self.blob_path(&layer.blob.digest));
         let bytes = match (self.ensure_layer_from(layer, limits, open)?, self.verified_bytes(layer)) {
@@ -156,7 +148,8 @@ impl ImageStore {
         Ok(bytes)
     }
 
-    /// Unpacks a layer from the blob that `open` gives, and returns its uncompressed size. `None` if it is unpacked already.
+    /// Unpacks a layer from the blob that `open` returns. Returns the uncompressed size, or `None` if the
+    /// layer was already unpacked.
     pub(crate) fn ensure_layer_from<R: Read>(
         &self,
         layer: &Layer,
@@ -167,7 +160,7 @@ impl ImageStore {
         if path.is_dir() {
             return Ok(None);
         }
-        // Many tasks of one image start at once; one of them unpacks, the others wait for it here.
+        // Many tasks with the same image may start at once. One unpacks the layer, and the others wait here.
         let lock = self.tmp_dir().join(format!("{}.lock", layer.diff_id.hex()));
         let _alone = Lock::wait(&lock, Sharing::Exclusive).map_err(LayerError::Begin)?;
         if path.is_dir() {
@@ -194,7 +187,7 @@ impl ImageStore {
     }
 }
 
-/// Lets `read` read the tar in a blob, and checks the diff id. Returns the size of the tar.
+/// Passes a blob's decompressed tar to `read`, then verifies the diff ID. Returns the size of the tar.
 fn read_layer(
     layer: &Layer,
     blob: impl Read,
@@ -204,7 +197,8 @@ fn read_layer(
     let plain =
         Decompressed::new(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
     let mut hashing = Hashing::new(Limited::new(plain, limits.max_bytes));
-    // Decompressing and hashing are faster in large pieces than in those that a tar is read in.
+    // Buffer, because decompression and hashing are faster in large chunks than in the tar reader's small
+    // reads.
     read(&mut BufReader::with_capacity(READ_BUFFER, &mut hashing))?;
     let (actual, bytes) = hashing.finish();
     if actual != layer.diff_id {
@@ -213,7 +207,8 @@ fn read_layer(
     Ok(bytes)
 }
 
-/// Everything of the layer must be on disk before the name that promises a complete one.
+/// Moves an unpacked layer into place. Syncs first, because the final name asserts that the layer is
+/// complete.
 fn publish(root: &Path, path: &Path) -> io::Result<()> {
     syncfs(File::open(root)?)?;
     std::fs::rename(root, path)

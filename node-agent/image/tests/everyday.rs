@@ -1,4 +1,5 @@
-//! Archives that other engines take, made by tools with habits of their own. Runs as root.
+//! Compatibility tests for archives with tool-specific quirks that other container engines accept. Requires
+//! root.
 
 mod fixture;
 
@@ -16,7 +17,7 @@ fn stack(test: &TestStore, name: &str, layers: Vec<Vec<u8>>) -> Vec<PathBuf> {
     test.store.stack(&image, &UnpackLimits::default()).expect("stack")
 }
 
-/// What a script prints in the kernel's overlay of these layers.
+/// Mounts the layers with overlayfs, runs `script` in the mount, and returns its output.
 fn in_overlay(layers: &[PathBuf], script: &str) -> String {
     let lower: Vec<_> = layers.iter().rev().map(|layer| layer.to_string_lossy()).collect();
     let script =
@@ -91,7 +92,7 @@ fn implied_directories_keep_what_the_lower_layers_of_each_image_say() {
 
 #[test]
 fn unusual_headers_are_understood() {
-    // DAC_OVERRIDE and FOWNER together are the byte of a line feed.
+    // The bits of DAC_OVERRIDE and FOWNER together form a line feed byte (0x0a).
     let capabilities = format!("\x01\0\0\x02\n{}", "\0".repeat(15));
     let mut blank = header(EntryType::Regular, 0o644);
     blank.as_old_mut().uid = [0; 8];

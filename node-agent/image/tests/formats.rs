@@ -1,4 +1,4 @@
-//! Every format an image may come in ends as the same image, and what is sent arrives equal.
+//! Tests that every supported archive format imports as the same image.
 
 mod fixture;
 
@@ -81,7 +81,7 @@ fn a_root_file_system_becomes_an_image() {
     assert_eq!(
         import("again").expect("import").image.manifest,
         first.image.manifest,
-        "equal input, equal digest"
+        "identical input must produce the same digest"
     );
 }
 
@@ -102,7 +102,7 @@ fn of_several_platforms_the_wanted_one_is_taken() {
     .into_bytes();
     let mut top = descriptor("index.v1+json", &nested);
     top["annotations"] = json!({ "org.opencontainers.image.ref.name": "multi:1" });
-    // The foreign platform's blobs are absent, as `docker save --platform` leaves them.
+    // The other platform's blobs are absent, as with `docker save --platform`.
     let mut files = own.oci_files();
     files.retain(|(path, _)| path != "index.json");
     files.push((fixture::blob_path(&nested), nested));
@@ -132,7 +132,7 @@ fn the_callers_name_wins_and_must_be_unambiguous() {
 
     let nameless = Parts::plain("latest", small_parts().layers).oci_archive();
     let result = test.store.import(&nameless[..], &ImportOptions::default());
-    assert!(matches!(result, Err(ImportError::Nameless)), "a mere tag is no name: {result:?}");
+    assert!(matches!(result, Err(ImportError::Nameless)), "a bare tag is not an image name: {result:?}");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Archives that are damaged or mean harm: nothing leaves the layer, nothing half-imported stays, limits hold.
+//! Tests with corrupt or malicious archives: nothing escapes the layer, failed imports leave nothing behind,
+//! and limits are enforced.
 
 mod fixture;
 
@@ -18,7 +19,7 @@ fn unpack_error(test: &TestStore, image: &Image, limits: &UnpackLimits) -> Layer
     }
 }
 
-/// Unpacks a layer that must be refused, and checks that nothing of it is left.
+/// Unpacks a layer that must be rejected, and checks that nothing is left behind.
 #[track_caller]
 fn refused(layer: Tar) -> EntryError {
     let test = TestStore::new();
@@ -49,7 +50,7 @@ fn an_absolute_path_is_within_the_layer() {
     let layer = Tar::new().file("/etc/dray-test-absolute", b"inside").finish();
     let root = test.unpack(&test.import(&Parts::plain("a:1", vec![layer]).oci_archive()));
     assert_eq!(fs::read(root.join("etc/dray-test-absolute")).expect("file"), b"inside");
-    assert!(!fs::exists("/etc/dray-test-absolute").expect("look"));
+    assert!(!fs::exists("/etc/dray-test-absolute").expect("stat"));
 }
 
 #[test]
@@ -65,11 +66,11 @@ fn symbolic_links_lead_within_the_layer_only() {
         .file("absolute/written", b"1")
         .file("climbing/also", b"2");
     let root = test.unpack(&test.import(&Parts::plain("a:1", vec![layer.finish()]).oci_archive()));
-    assert_eq!(fs::read_dir(outside.path()).expect("list").count(), 1, "nothing came out");
+    assert_eq!(fs::read_dir(outside.path()).expect("list").count(), 1, "nothing may be written outside the layer");
     assert_eq!(fs::read(root.join(&target[1..]).join("written")).expect("file"), b"1");
     assert_eq!(fs::read(root.join(&target[1..]).join("also")).expect("file"), b"2");
 
-    // The same place does not exist within this layer, so there is nothing to link to.
+    // The symlink's target doesn't exist within this layer, so the hard link has nothing to point to.
     let link = Tar::new().symlink("absolute", target).hard_link("stolen", "absolute/secret");
     assert!(matches!(refused(link), EntryError::Io { .. }));
 }
@@ -84,7 +85,7 @@ fn links_lead_no_deeper_than_a_path_can() {
         let next = (link + 1).to_string();
         layer = layer.pax(&[("path", &below)]).dir("x/").pax(&[("linkpath", &below)]).symlink(&next, "x");
     }
-    let EntryError::Io { cause, .. } = refused(layer) else { panic!("another reason") };
+    let EntryError::Io { cause, .. } = refused(layer) else { panic!("expected an I/O error") };
     assert_eq!(cause.raw_os_error(), Some(36), "ENAMETOOLONG");
 }
 
@@ -200,7 +201,7 @@ fn an_archive_cut_anywhere_leaves_nothing() {
     for archive in
         [small_parts().oci_archive(), small_parts().old_docker_archive(), gzip(&compressed.oci_archive())]
     {
-        // The two zero blocks at the end of a tar carry nothing.
+        // The two zero blocks that end a tar carry no data.
         let whole = if archive.starts_with(&[0x1f]) { archive.len() } else { archive.len() - 1024 };
         let test = TestStore::new();
         for length in (0..whole).step_by(37) {
@@ -259,7 +260,7 @@ fn the_limit_is_for_all_layers_together() {
     let layers = ["a", "b"].map(|name| Tar::new().file(name, &vec![0; 600 << 10]).finish());
     let image = test.import(&Parts::stored("two:1", layers.into(), |layer| gzip(&layer)).oci_archive());
     let limits = UnpackLimits { max_bytes: 1 << 20, ..UnpackLimits::default() };
-    for attempt in ["first", "with the layers that the first has left"] {
+    for attempt in ["first attempt", "second attempt, with layers already unpacked"] {
         assert!(matches!(test.store.unpack(&image, &limits), Err(UnpackError::TooLarge { .. })), "{attempt}");
     }
 }
@@ -274,7 +275,7 @@ fn nothing_is_written_to_the_reserve() {
         format!("{:?}", full.unpack(&image, &UnpackLimits::default())),
         format!("{arrived:?}"),
     ] {
-        assert!(result.contains("no room beyond its reserve"), "{result}");
+        assert!(result.contains("insufficient disk space"), "{result}");
     }
     assert!(test.is_tidy());
 }

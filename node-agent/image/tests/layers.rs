@@ -1,4 +1,5 @@
-//! What an unpacked layer looks like, and that overlayfs understands it. Runs as root on a real file system.
+//! Tests the on-disk form of unpacked layers and that overlayfs interprets it correctly. Requires root and a
+//! real file system.
 
 mod fixture;
 
@@ -116,7 +117,7 @@ fn whiteouts_take_overlayfs_form() {
     assert!(marks.into_iter().all(|entry| !entry.file_name().to_string_lossy().starts_with(".wh.")));
 }
 
-/// The kernel's overlayfs shows what the layers mean.
+/// Mounts the unpacked layers with the kernel's overlayfs and checks the merged view.
 #[test]
 fn overlayfs_agrees() {
     let base = Tar::new()
@@ -136,7 +137,7 @@ fn overlayfs_agrees() {
     let test = TestStore::new();
     let image = test.import(&Parts::plain("a:1", vec![base, upper]).oci_archive());
     let layers = test.store.unpack(&image, &container_image::UnpackLimits::default()).expect("unpack");
-    // A mount namespace of its own: the mount goes with the process.
+    // Use a private mount namespace, so that the mount disappears when the process exits.
     let script = r#"mount -t overlay none -o "lowerdir=$1:$2" /mnt && cd /mnt && find . -type f | sort"#;
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", script, "sh"])

@@ -1,4 +1,4 @@
-//! Several users of one store: imports and unpacking at once, and garbage collection beside them.
+//! Tests concurrent use of one store by imports, unpacking and garbage collection.
 
 mod fixture;
 
@@ -18,7 +18,7 @@ fn the_same_image_from_eight_sides() {
     std::thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
-                // Each its own handle, as separate processes have.
+                // Each thread opens its own handle, as separate processes would.
                 let store = ImageStore::open(test.dir.path()).expect("open");
                 start.wait();
                 let imported = store.import(&archive[..], &ImportOptions::default()).expect("import");
@@ -45,10 +45,10 @@ fn garbage_is_what_no_name_needs() {
 
     assert!(test.store.remove(&"other:1".parse().expect("reference"), &go.manifest).expect("remove"));
     let collected = test.store.collect_garbage().expect("collect");
-    assert_eq!(collected.blobs.len(), 3, "manifest, configuration and the layer of its own");
+    assert_eq!(collected.blobs.len(), 3, "manifest, config and the unshared layer");
     assert!(collected.blob_bytes > 1024);
     assert_eq!(collected.layers, BTreeSet::from([go.layers[1].diff_id.clone()]));
-    let again = test.store.image(&keep.manifest).expect("the other image is whole");
+    let again = test.store.image(&keep.manifest).expect("the remaining image is intact");
     test.store.unpack(&again, &UnpackLimits::default()).expect("unpack");
     assert!(test.store.image(&go.manifest).is_err());
 }
@@ -57,7 +57,7 @@ fn garbage_is_what_no_name_needs() {
 fn garbage_collection_keeps_away_from_work_in_progress() {
     let test = TestStore::new();
     let archive = small_parts().oci_archive();
-    // A reader that looks at the store while it is read.
+    // This reader attempts a garbage collection on every read.
     let collecting = Collecting { archive: &archive, store: &test.store, refused: 0 };
     let mut reader = collecting;
     test.store.import(&mut reader, &ImportOptions::default()).expect("import");

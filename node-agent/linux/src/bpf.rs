@@ -22,29 +22,29 @@ const ATTACH_DEVICE: u64 = 6;
 const ATTACH_GETSOCKOPT: u64 = 21;
 const ATTACH_ITERATOR: u64 = 28;
 
-/// The licence of the program. Some helper functions are only for programs with such a licence.
+/// License declared for the BPF programs. Some BPF helpers require a GPL-compatible license.
 const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 
-/// The id of the helper function that writes to the iterator's reader.
+/// ID of the `bpf_seq_write` helper, which writes to the iterator's output.
 pub const SEQ_WRITE: i32 = 127;
 
-/// What an iterator walks: a thread, or all threads of a process.
+/// The scope of a BPF iterator: one thread, or all threads of a process.
 #[derive(Clone, Copy)]
 pub enum Threads {
     One(i32),
     AllOf(i32),
 }
 
-/// How a map finds a key.
+/// The type of a BPF map.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
-    /// By its hash. It takes only as much memory as it has entries.
+    /// A hash map that allocates memory per entry.
     Hash,
-    /// By its hash. When it is full, it forgets what was used the longest time ago.
+    /// A hash map that evicts the least recently used entry when it is full.
     Recent,
 }
 
-/// A map that programs and we share. Keys and values are arrays of numbers.
+/// A BPF map shared between the agent and its BPF programs. Keys and values are arrays of `u32`.
 #[derive(Debug)]
 pub struct Map {
     fd: OwnedFd,
@@ -69,7 +69,7 @@ impl Map {
         ask(MAP_UPDATE, &[self.number(), pointer(key), pointer(value), 0]).map(drop)
     }
 
-    /// Removes a key. Not having it is success.
+    /// Removes a key. Succeeds if it doesn't exist.
     pub fn remove(&self, key: &[u32]) -> io::Result<()> {
         assert!(size_of_val(key) == self.key_bytes);
         match ask(MAP_DELETE, &[self.number(), pointer(key)]) {
@@ -78,17 +78,18 @@ impl Map {
         }
     }
 
-    /// What stands for this map in a program.
+    /// The map's file descriptor, by which BPF programs and bpf(2) refer to it.
     pub fn number(&self) -> u64 {
         u64::from(self.fd.as_raw_fd().cast_unsigned())
     }
 }
 
-/// The codes of instructions (Documentation/bpf/standardization/instruction-set.rst). Loads and stores are of eight bytes.
+/// BPF opcodes (Documentation/bpf/standardization/instruction-set.rst). Plain loads and stores are 64 bits
+/// wide.
 pub mod code {
     pub const MOVE: u8 = 0xbf;
     pub const SET: u8 = 0xb7;
-    /// Sets a register to a map. A word of zeros must follow.
+    /// Loads a map reference into a register. Must be followed by an all-zero instruction word.
     pub const MAP: u8 = 0x18;
     pub const ADD: u8 = 0x07;
     pub const LOAD: u8 = 0x79;
@@ -98,24 +99,25 @@ pub mod code {
     pub const STORE_INT: u8 = 0x63;
     pub const IF_EQUAL: u8 = 0x15;
     pub const IF_UNEQUAL: u8 = 0x55;
-    /// Compares two registers. The other conditions compare a register with a number.
+    /// Jumps if one register is greater than another. The other conditional jumps compare a register with an
+    /// immediate.
     pub const IF_ABOVE: u8 = 0x2d;
     pub const CALL: u8 = 0x85;
     pub const EXIT: u8 = 0x95;
 }
 
-/// `struct bpf_insn` on a little-endian machine.
+/// Encodes one `struct bpf_insn` for a little-endian machine.
 pub fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
     u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
 }
 
-/// Loads a program for the iterator whose type has this id. Each word is an instruction.
+/// Loads an iterator program. `iterator` is the BTF ID of the iterator to attach to.
 pub fn load(instructions: &[u64], iterator: u32) -> io::Result<OwnedFd> {
     load_for(instructions, (TYPE_TRACING, ATTACH_ITERATOR), iterator)
 }
 
-/// Has a program look at each getsockopt(2) of the sockets of a cgroup, for as long as the cgroup exists.
+/// Attaches a BPF program that intercepts getsockopt(2) on a cgroup's sockets for the lifetime of the cgroup.
 pub fn answer_getsockopt(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
     const BESIDE_OTHERS: u64 = 2;
     attach(cgroup, instructions, (TYPE_SOCKET_OPTIONS, ATTACH_GETSOCKOPT), BESIDE_OTHERS)
@@ -145,28 +147,29 @@ fn attach(
     ask(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, hook | flags << 32]).map(drop)
 }
 
-/// Makes a map that keeps three numbers with a socket, for as long as the socket exists.
+/// Creates a socket storage map that holds three `u32`s per socket for the lifetime of the socket.
 pub fn socket_storage() -> io::Result<OwnedFd> {
     const SOCKET_STORAGE: u64 = 24;
     const NO_PREALLOCATION: u64 = 1;
-    // Such a map needs its types (Documentation/bpf/btf.rst): a header, type 1 `int`, type 2 `int[3]`, and the names.
+    // Socket storage requires BTF (Documentation/bpf/btf.rst): a header, type 1 `int`, type 2 `int[3]`, and
+    // the strings.
     let words =
         [&[0x1_eb9f_u32, 24, 0, 40, 40, 5][..], &[1, 1 << 24, 4, 32], &[0, 3 << 24, 0, 1, 1, 3]].concat();
     let described: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).chain(*b"\0int\0").collect();
     let types = call(TYPES_LOAD, &[pointer(&described), 0, described.len() as u64])?;
-    // union bpf_attr: kind and size of a key, size of a value, flags, ..., the types and that of a key, that of a value.
+    // union bpf_attr: map type and key size, value size, flags, ..., BTF fd and key type ID, value type ID.
     call(MAP_CREATE, &[SOCKET_STORAGE | 4 << 32, 12, NO_PREALLOCATION, 0, 0, 0, number(&types) | 1 << 32, 2])
 }
 
-/// Stores a socket's numbers in a map of [`socket_storage`].
+/// Stores the value for a socket in a map created by [`socket_storage`].
 pub fn store(map: BorrowedFd<'_>, socket: BorrowedFd<'_>, value: &[u32; 3]) -> io::Result<()> {
     let key = [socket.as_raw_fd()];
     ask(MAP_UPDATE, &[number(&map), pointer(&key), pointer(value), 0]).map(drop)
 }
 
 fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io::Result<OwnedFd> {
-    // union bpf_attr, by words of eight bytes: type and count, instructions, licence, ..., expected attachment (upper
-    // half), ..., id (upper half).
+    // union bpf_attr as 64-bit words: program type and instruction count, instructions, license, ...,
+    // expected attach type (upper half), ..., BTF ID (upper half).
     let mut attributes = [0_u64; 16];
     attributes[0] = kind | (instructions.len() as u64) << 32;
     attributes[1] = pointer(instructions);
@@ -176,9 +179,9 @@ fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io
     call(PROGRAM_LOAD, &attributes)
 }
 
-/// A file with what the program writes about these threads.
+/// Runs an iterator program over `threads` and returns a file from which its output can be read.
 pub fn iterate(program: BorrowedFd<'_>, threads: Threads) -> io::Result<File> {
-    // union bpf_iter_link_info: the thread, the process.
+    // union bpf_iter_link_info: TID, PID.
     let info = match threads {
         Threads::One(tid) => [tid, 0, 0, 0],
         Threads::AllOf(pid) => [0, pid, 0, 0],
@@ -196,15 +199,16 @@ fn pointer<T>(to: &[T]) -> u64 {
     to.as_ptr().expose_provenance() as u64
 }
 
-/// Gives a command that makes a descriptor.
+/// Runs a bpf(2) command that returns a new file descriptor.
 fn call(command: libc::c_int, attributes: &[u64]) -> io::Result<OwnedFd> {
     let fd = ask(command, attributes)?;
-    // SAFETY: just made, and nobody else's.
+    // SAFETY: the kernel just created this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 fn ask(command: libc::c_int, attributes: &[u64]) -> io::Result<i32> {
-    // SAFETY: `attributes` is as long as stated; what it points to is read by the call only, and outlives it.
+    // SAFETY: the size passed is that of `attributes`. The memory it points to is only read, and outlives the
+    // call.
     let answer =
         unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
     i32::try_from(nix::errno::Errno::result(answer)?).map_err(io::Error::other)

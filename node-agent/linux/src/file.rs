@@ -1,28 +1,23 @@
-//! Files that are replaced as a whole: who reads one gets the old content or the new, never a part.
+//! Atomic file replacement: readers see either the old or the new content, never a partial write.
 //!
-//! The new content is first written beside the file, under the ending `.new`. So only one thread at a time may replace a file.
-//! If that thread is killed, the next one removes what it has left. Only the owner can read the files, because some hold
-//! secrets.
+//! The content is first written to a sibling file with the extension `.new`, so only one thread may replace a
+//! given file at a time. A leftover from a killed writer is removed by the next one. Files have mode 0600
+//! because some hold secrets.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Replaces the content of a file. A loss of power may damage the file.
-///
-/// # Errors
-/// When the file can't be written. It keeps its old content.
+/// Atomically replaces a file's content, without fsync, so a power loss may corrupt the file. On error the
+/// old content is kept.
 pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     replace(path, content, |_| Ok(()))
 }
 
-/// Replaces the content of a file, and returns when the new content is on the disk.
-///
-/// # Errors
-/// When the file can't be written, or the disk fails.
+/// Atomically replaces a file's content and syncs it to disk before returning.
 pub fn replace_file_durably(path: &Path, content: &[u8]) -> io::Result<()> {
-    // The content must be on the disk before the name leads to it. The name is the directory's business.
+    // Sync the content before the rename, then sync the directory to persist the rename.
     replace(path, content, File::sync_data)?;
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
@@ -31,14 +26,14 @@ fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> 
     let new = path.with_extension("new");
     let written = fill(&new, content, finish).and_then(|()| fs::rename(&new, path));
     if written.is_err() {
-        // Half a file would only take room.
+        // Don't leave a partial file behind.
         let _ = fs::remove_file(&new);
     }
     written
 }
 
 fn fill(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
-    // A program that was killed may have left such a file, and somebody else may have it open.
+    // A killed writer may have left this file behind, and another process may have it open.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
@@ -57,12 +52,12 @@ mod tests {
     fn a_file_is_replaced_and_only_its_owner_can_read_it() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("state.json");
-        fs::write(dir.path().join("state.new"), "left by a killed program").expect("write");
+        fs::write(dir.path().join("state.new"), "left by a killed process").expect("write");
         for (write, content) in [(replace_file as fn(&_, &_) -> _, "1"), (replace_file_durably, "2")] {
             write(&file, content.as_bytes()).expect("replace");
             assert_eq!(fs::read_to_string(&file).expect("read"), content);
         }
         assert_eq!(file.metadata().expect("is there").permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 1, "nothing else is left");
+        assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 1, "no temporary file may remain");
     }
 }

@@ -1,4 +1,4 @@
-//! Makes performance events (perf_event_open(2)).
+//! Opens perf events (perf_event_open(2)).
 #![expect(unsafe_code, reason = "perf_event_open(2) has no safe wrapper")]
 
 use std::io;
@@ -28,7 +28,7 @@ struct Attributes {
 
 const _: () = assert!(size_of::<Attributes>() == FIRST_VERSION_BYTES as usize);
 
-/// Makes an event of the calling thread that counts nothing.
+/// Opens a dummy perf event for the calling thread. The event counts nothing.
 pub fn open_nothing() -> io::Result<OwnedFd> {
     let attributes = Attributes {
         kind: TYPE_SOFTWARE,
@@ -38,7 +38,7 @@ pub fn open_nothing() -> io::Result<OwnedFd> {
         ..Attributes::default()
     };
     let (this_thread, any_cpu, no_group) = (0, -1, -1);
-    // SAFETY: `attributes` is as long as it says, and is only read.
+    // SAFETY: the `size` field matches the size of `attributes`, which the kernel only reads.
     let fd = unsafe {
         libc::syscall(
             libc::SYS_perf_event_open,
@@ -53,7 +53,7 @@ pub fn open_nothing() -> io::Result<OwnedFd> {
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: just made, and nobody else's.
+    // SAFETY: the kernel just created this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 

@@ -1,14 +1,15 @@
-//! What follows from an address or a name by arithmetic alone: MACs and link names.
+//! MAC addresses and link names, derived from IP addresses and instance ids.
 //!
-//! Both sides of a migration compute the same values without asking anyone. Pure.
+//! The functions are pure, so the source and target of a migration compute the same values without
+//! coordination.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 
-/// First two bytes of every MAC here: locally administered, unicast, ours.
+/// First two bytes of every Dray MAC address: locally administered and unicast.
 const MAC_PREFIX: [u8; 2] = [0x02, 0xd7];
 
-/// Start of the name of every instance's host end; [`crate::veth`] and its janitor go by it.
+/// Name prefix of the host end of every instance's veth pair. [`crate::veth`] uses it to find leftover links.
 pub const HOST_END_PREFIX: &str = "dv";
 
 /// An Ethernet address.
@@ -16,13 +17,13 @@ pub const HOST_END_PREFIX: &str = "dv";
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// The MAC of whoever owns `ip` in the cluster: `02:d7` and the four bytes of the address.
+    /// Derives the MAC address for a cluster IP: `02:d7` followed by the four bytes of `ip`.
     pub fn of(ip: Ipv4Addr) -> Self {
         let [a, b, c, d] = ip.octets();
         Self([MAC_PREFIX[0], MAC_PREFIX[1], a, b, c, d])
     }
 
-    /// The address this MAC was derived from, if it is one of ours.
+    /// Returns the IP address this MAC was derived from, or `None` if it lacks Dray's prefix.
     pub fn ip(self) -> Option<Ipv4Addr> {
         let [p, q, a, b, c, d] = self.0;
         ([p, q] == MAC_PREFIX).then(|| Ipv4Addr::new(a, b, c, d))
@@ -36,13 +37,13 @@ impl fmt::Display for Mac {
     }
 }
 
-/// Name of the host end of an instance's veth pair: at most 15 bytes, the same after every restart.
+/// Returns the name of the host end of an instance's veth pair: at most 15 bytes, and stable across restarts.
 pub fn host_end_name(instance: &str) -> String {
     let hash = stable_hash(instance.as_bytes());
     format!("{HOST_END_PREFIX}{:013x}", hash >> 12)
 }
 
-/// FNV-1a, 64 bits: the same for ever, which the standard library's hasher does not promise.
+/// 64-bit FNV-1a. Unlike the standard library's hasher, its output never changes between releases.
 fn stable_hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)

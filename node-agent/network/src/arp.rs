@@ -1,8 +1,8 @@
-//! ARP messages (RFC 826) of ours.
+//! Builds and parses ARP messages (RFC 826).
 //!
-//! A task keeps its MAC when it moves, the MAC follows from the address, and nothing of ours learns. So an answer needs no look at who has
-//! the address, and an announcement is not what makes traffic flow: it is for everything that isn't ours, such as a neighbour that probes
-//! its cache.
+//! A task's MAC is derived from its IP address and survives migration, and Dray's bridges don't learn. An ARP
+//! reply therefore needs no lookup, and traffic doesn't depend on gratuitous ARP. Announcements only serve
+//! caches that Dray doesn't program, such as that of a neighbor probing its entries.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -12,37 +12,35 @@ use crate::bridge::BRIDGE;
 use crate::node::NodeNetwork;
 use crate::sys::OFFLOAD_HEADER_BYTES;
 
-/// Bytes of an ARP message in an Ethernet frame.
+/// Size of an Ethernet frame that carries an ARP message.
 const FRAME_BYTES: usize = 42;
 
-/// An Ethernet frame's type, hardware and protocol of an ARP message about IPv4, and the sizes of their addresses.
+/// EtherType, hardware type, protocol type and address lengths of an ARP message for IPv4 over Ethernet.
 const ARP_ABOUT_IPV4: [u8; 8] = [0x08, 0x06, 0, 1, 8, 0, 6, 4];
 
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 
-/// An announcement could not be sent.
+/// A gratuitous ARP announcement could not be sent.
 #[derive(Debug, thiserror::Error)]
-#[error("announce {address} from {BRIDGE}")]
+#[error("failed to send gratuitous ARP for {address} on {BRIDGE}")]
 pub struct AnnounceError {
-    /// The address announced.
     pub address: Ipv4Addr,
-    /// The system's answer.
     #[source]
     pub cause: io::Error,
 }
 
-/// Somebody asks for the MAC of an address.
+/// A parsed ARP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
-    /// The address asked for.
+    /// The IP address to resolve.
     pub(crate) address: Ipv4Addr,
-    /// The MAC and the address of the sender of the request.
+    /// MAC and IP address of the requester.
     asker: (Mac, Ipv4Addr),
 }
 
 impl Request {
-    /// Reads a frame that a packet socket has kept. Other frames than requests are none.
+    /// Parses a frame read from a packet socket. Returns `None` unless it is an ARP request.
     pub(crate) fn of(kept: &[u8]) -> Option<Request> {
         let frame: &[u8; FRAME_BYTES] = kept.get(OFFLOAD_HEADER_BYTES..)?.first_chunk()?;
         let (head, addresses) = (&frame[12..22], &frame[22..]);
@@ -51,31 +49,32 @@ impl Request {
         is_request.then_some(Request { address: ip(16)?, asker: (Mac(*addresses.first_chunk()?), ip(6)?) })
     }
 
-    /// Asks for an address on behalf of a node.
+    /// Builds a broadcast ARP request for `address`, sent from the IP address `node`.
     pub(crate) fn by(node: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
         message(REQUEST, node, Mac([0xff; 6]), (Mac([0; 6]), address))
     }
 
-    /// The answer, as a packet socket sends it.
+    /// Builds the ARP reply, ready to send on a packet socket.
     pub(crate) fn reply(&self) -> Vec<u8> {
         message(REPLY, self.address, self.asker.0, self.asker)
     }
 }
 
 impl NodeNetwork {
-    /// Announces a task of this node to every container here, through the bridge.
+    /// Broadcasts a gratuitous ARP for a local task to every container on this node's bridge.
     pub fn announce(&self, address: Ipv4Addr) -> Result<(), AnnounceError> {
         let sent = self.sender().send(self.bridge(), &announcement(address));
         sent.map_err(|cause| AnnounceError { address, cause })
     }
 }
 
-/// An ARP announcement (RFC 5227, section 3): a request for the sender's own address, to everybody.
+/// Builds an ARP announcement (RFC 5227, section 3): a broadcast request for the sender's own address.
 fn announcement(address: Ipv4Addr) -> Vec<u8> {
     message(REQUEST, address, Mac([0xff; 6]), (Mac([0; 6]), address))
 }
 
-/// A message about a sender's address to a receiver, about whom it says `about`.
+/// Builds an ARP frame from `sender` to `receiver`. The last argument fills the target hardware and protocol
+/// address fields.
 fn message(operation: [u8; 2], sender: Ipv4Addr, receiver: Mac, about: (Mac, Ipv4Addr)) -> Vec<u8> {
     let (mac, ip) = (Mac::of(sender).0, sender.octets());
     let no_offloads = [0; OFFLOAD_HEADER_BYTES];

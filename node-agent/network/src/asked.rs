@@ -1,17 +1,19 @@
-//! What is sent on this node to addresses of which the kernel doesn't know where they are.
+//! Endpoint misses: frames sent on this node to addresses for which the kernel has no forwarding entry.
 //!
-//! An instance that wants to reach an address asks for its MAC first. The kernel answers for addresses that are known
-//! ([`crate::forwarding`]). Questions for others come out here, and so do packets whose address points nowhere any more. Whoever listens
-//! finds out where the address is and directs it there. Then the question is answered and the packet goes on its way, so that nobody
-//! has to send anything twice: ARP would ask again only after a second.
+//! An instance resolves a peer's MAC with ARP first. The kernel replies for addresses it knows
+//! ([`crate::forwarding`]). Other ARP requests arrive here, as do packets whose forwarding entry was removed.
+//! The listener looks up the endpoint's node and adds the entry. The ARP request is then answered, or the
+//! packet forwarded, so the sender doesn't have to retransmit: ARP would retry only after a second.
 //!
 //! ```text
-//!   instance --request or packet--> dray0 --nobody takes it--> dray-ask | dray-asked --> Asked --> ... --> direct, answer
+//!   instance --ARP request or packet--> dray0 --no entry--> dray-ask | dray-asked --> listener --> lookup --> add entry, reply
 //! ```
 //!
-//! Nothing that came through the tunnel comes here. Else two nodes with old tables could send a packet to each other for ever.
+//! Frames from the tunnel never arrive here. Otherwise two nodes with stale tables could bounce a packet
+//! between them forever.
 //!
-//! A VXLAN device can report such addresses, too (`proxy l2miss l3miss`), but it drops the packet, and all ARP messages between nodes.
+//! A VXLAN device can also report misses (`proxy l2miss l3miss`), but it drops the packet, and all ARP
+//! messages between nodes.
 
 use crate::node::{ASK_TAIL, NodeNetwork};
 use std::collections::BTreeSet;
@@ -25,80 +27,76 @@ use crate::arp::Request;
 use crate::netns::NetNsError;
 use crate::sys::{OFFLOAD_HEADER_BYTES, PacketSocket};
 
-/// Room for frames that wait to be looked at, in bytes. What doesn't fit is lost, and its sender repeats it.
+/// Socket buffer size for unprocessed misses. Frames that don't fit are dropped, and their senders
+/// retransmit.
 const BUFFER_BYTES: i32 = 1 << 20;
 
-/// Hears what is sent to unknown addresses.
+/// Receives frames sent to addresses whose node is unknown.
 #[derive(Debug)]
 pub struct Asked {
     socket: AsyncFd<PacketSocket>,
 }
 
-/// Somebody on this node wants to reach an address.
+/// A frame sent on this node to a cluster address that has no forwarding entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
     address: Ipv4Addr,
-    /// What was sent: an ARP request for the address, or a packet to it.
+    /// The captured frame: an ARP request for the address, or a packet to it.
     frame: Vec<u8>,
 }
 
-/// Nobody can hear what is asked.
+/// An error while receiving or resolving endpoint misses.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
-    /// The socket could not be made, or not be read.
-    #[error("hear from {ASK_TAIL} what is asked")]
+    /// The packet socket could not be opened or read.
+    #[error("failed to receive packets for unknown addresses on {ASK_TAIL}")]
     Hear(#[from] io::Error),
-    /// An answer could not be sent.
-    #[error("answer who asks for {address}")]
+    /// An ARP message or a waiting packet could not be sent.
+    #[error("failed to send an ARP message or pending packet for {address}")]
     Answer {
-        /// The address.
         address: Ipv4Addr,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The connections of a process can't be listed.
-    #[error("list the connections of process {pid}")]
+    #[error("failed to list the TCP connections of process {pid}")]
     Connections {
-        /// The process.
         pid: i32,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The node's namespace could not be joined.
+    /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
 }
 
 impl Question {
-    /// Makes a question of a frame. Frames that aren't for addresses of the cluster are none.
+    /// Parses a captured frame. Returns `None` unless it is an ARP request or is addressed to a Dray MAC.
     fn of(mut frame: Vec<u8>) -> Option<Question> {
         let to = frame.get(OFFLOAD_HEADER_BYTES..)?.first_chunk().copied().map(Mac)?;
         let address = Request::of(&frame).map(|request| request.address).or(to.ip())?;
-        // It was read into room for the largest.
+        // The receive buffer was sized for the largest possible frame.
         frame.shrink_to_fit();
         Some(Question { address, frame })
     }
 
-    /// The address.
+    /// The destination address that has to be looked up.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// The address of the instance that asks; `None`: the node itself does, or somebody who isn't of the cluster.
+    /// The cluster IP derived from the frame's source MAC, or `None` if that is not a Dray MAC.
     pub fn asker(&self) -> Option<Ipv4Addr> {
         self.frame.get(OFFLOAD_HEADER_BYTES + 6..)?.first_chunk().copied().map(Mac)?.ip()
     }
 
-    /// How much room it takes, in bytes.
+    /// Size of the captured frame in bytes.
     pub fn size(&self) -> usize {
         self.frame.len()
     }
 }
 
 impl Asked {
-    /// Waits for the next question. Cancelling loses none.
+    /// Waits for the next endpoint miss. Cancel safe.
     pub async fn next(&self) -> Result<Question, AskError> {
         loop {
             let mut ready = self.socket.readable().await?;
@@ -115,13 +113,14 @@ impl Asked {
 }
 
 impl NodeNetwork {
-    /// Hears from now on what is asked. Needs a tokio runtime.
+    /// Starts listening for endpoint misses. Requires a tokio runtime.
     pub fn asked(&self) -> Result<Asked, AskError> {
         let socket = self.namespace().run(|| PacketSocket::keeper(self.ask_tail(), None, BUFFER_BYTES))??;
         Ok(Asked { socket: socket.watched()? })
     }
 
-    /// Answers a question whose address is directed to a node now: who asked gets the MAC, a packet goes on to the node.
+    /// Completes an endpoint miss once its forwarding entry exists: replies to the ARP request, or sends the
+    /// packet through the tunnel.
     pub fn answer(&self, question: &Question) -> Result<(), AskError> {
         let sent = match Request::of(&question.frame) {
             Some(request) => self.sender().send(self.bridge(), &request.reply()),
@@ -130,8 +129,8 @@ impl NodeNetwork {
         sent.map_err(|cause| AskError::Answer { address: question.address, cause })
     }
 
-    /// Has those looked for to whom a process has connections. A task that was moved here sends to them as soon as it runs, and its
-    /// packets should not have to wait for that.
+    /// Triggers endpoint lookups for the TCP peers of a process. A task that migrated here sends to them as
+    /// soon as it runs, and its packets should not wait for the lookup.
     pub fn ask_for_peers_of(&self, pid: i32) -> Result<(), AskError> {
         let list = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
         let lists = list("tcp").and_then(|tcp| Ok(tcp + &list("tcp6")?));
@@ -144,8 +143,8 @@ impl NodeNetwork {
     }
 }
 
-/// The remote addresses in lists of connections as `/proc/PID/net/tcp` and `tcp6` have them (proc_pid_net(5)). An IPv4 address is the last
-/// of an IPv6 address' four numbers there, and each is written as this machine would read it from the packet.
+/// Extracts the remote addresses from the contents of `/proc/PID/net/tcp` and `tcp6` (proc_pid_net(5)). An
+/// IPv4-mapped address is the last of the four 32-bit words, and each word is printed in host byte order.
 fn peers(lists: &str) -> BTreeSet<Ipv4Addr> {
     let remotes = lists.lines().filter_map(|line| line.split_whitespace().nth(2)?.split(':').next());
     let numbers = remotes

@@ -1,9 +1,10 @@
-//! The bridges of a node: `dray0`, which connects its containers, and `dray-void`, which connects nothing.
+//! A node's two bridges: `dray0` connects its containers, and `dray-void` is always down and isolates its
+//! ports.
 //!
-//! A port of a bridge that is down neither receives nor sends, and the node's own network stack never
-//! sees its frames: that is what a shielded instance is attached to (see [`crate::shield`]).
+//! A port of a bridge that is down neither receives nor sends, and the node's own network stack never sees
+//! its frames. An instance is blocked by attaching it to such a bridge (see [`crate::shield`]).
 //!
-//! Ports of `dray0` never learn; see the crate's documentation.
+//! MAC learning is disabled on all ports of `dray0`; see the crate documentation.
 
 use ipnet::Ipv4Net;
 use rtnetlink::{LinkBridge, LinkBridgePort};
@@ -14,44 +15,37 @@ use crate::netlink::{Link, LinkError, Netlink, by_index};
 /// The bridge that connects a node's containers.
 pub const BRIDGE: &str = "dray0";
 
-/// The bridge that is always down; its ports are cut off.
+/// The bridge that is always down, so that its ports pass no traffic.
 pub const VOID: &str = "dray-void";
 
-/// What a bridge should be.
+/// The desired state of a bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BridgeSpec {
-    /// Its name.
     pub name: &'static str,
-    /// Its Ethernet address; `None` leaves the kernel's choice.
+    /// The bridge's MAC address. `None` keeps the one that the kernel chose.
     pub mac: Option<Mac>,
     /// The bridge's IPv4 addresses, each with its prefix.
     pub addresses: Vec<Ipv4Net>,
-    /// Largest packet in bytes.
+    /// MTU in bytes.
     pub mtu: u32,
-    /// Whether it forwards.
+    /// Whether the bridge is administratively up, and so forwards frames.
     pub up: bool,
 }
 
 /// One change to a bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BridgeStep {
-    /// Make it, with the right MAC.
+    /// Create the bridge with the desired MAC address.
     Create,
-    /// Give it its MAC.
     SetMac(Mac),
-    /// Give it its packet size.
     SetMtu(u32),
-    /// Take an address away.
     DropAddress(Ipv4Net),
-    /// Give it an address.
     AddAddress(Ipv4Net),
-    /// Let it forward.
     Up,
-    /// Stop it forwarding.
     Down,
 }
 
-/// Lists what to change so that the bridge is as wanted. Pure.
+/// Lists the changes that bring a bridge to its desired state. Pure.
 pub fn plan_bridge(want: &BridgeSpec, have: Option<&Link>, addresses: &[Ipv4Net]) -> Vec<BridgeStep> {
     let mut steps = Vec::new();
     match (have, want.mac) {
@@ -74,7 +68,7 @@ pub fn plan_bridge(want: &BridgeSpec, have: Option<&Link>, addresses: &[Ipv4Net]
     steps
 }
 
-/// Makes the bridge as wanted and returns it.
+/// Creates or updates a bridge to match `want`, and returns its link.
 pub async fn ensure_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<Link, LinkError> {
     let have = netlink.find(want.name).await?;
     let addresses = match &have {
@@ -97,7 +91,7 @@ async fn apply_bridge_step(netlink: &Netlink, want: &BridgeSpec, step: BridgeSte
     match step {
         BridgeStep::Create => Ok(()),
         BridgeStep::SetMac(mac) => {
-            netlink.change("set the address of", name, change.address(mac.0.to_vec()).build()).await
+            netlink.change("set the MAC address of", name, change.address(mac.0.to_vec()).build()).await
         }
         BridgeStep::SetMtu(mtu) => netlink.change("set the MTU of", name, change.mtu(mtu).build()).await,
         BridgeStep::DropAddress(address) => netlink.drop_address(&link, address).await,
@@ -107,8 +101,8 @@ async fn apply_bridge_step(netlink: &Netlink, want: &BridgeSpec, step: BridgeSte
     }
 }
 
-/// Made down, explicitly: the library's message would bring it up. Snooping is off so that multicast within
-/// the flat network works without a querier.
+/// Creates the bridge explicitly down, because rtnetlink's default message would bring it up. Multicast
+/// snooping is off so that multicast works in the flat network without a querier.
 async fn create_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<(), LinkError> {
     let mut message = LinkBridge::new(want.name).mcast_snooping(false).down();
     if let Some(mac) = want.mac {
@@ -117,7 +111,7 @@ async fn create_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<(), LinkE
     netlink.create(want.name, message.build()).await
 }
 
-/// Makes a link a port of `bridge`; being one already is success.
+/// Attaches a link to `bridge` as a port. Idempotent.
 pub(crate) async fn attach(netlink: &Netlink, port: &Link, bridge: u32) -> Result<(), LinkError> {
     if port.controller == Some(bridge) {
         return Ok(());
@@ -126,22 +120,24 @@ pub(crate) async fn attach(netlink: &Netlink, port: &Link, bridge: u32) -> Resul
     netlink.change("change the bridge of", &port.name, message).await
 }
 
-/// What a port of `dray0` is for. That decides what it receives besides frames whose address points at it.
+/// The purpose of a port of `dray0`, which determines the flooded frames it receives in addition to those
+/// forwarded to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Leads to an instance: receives broadcasts, and frames for addresses that point nowhere.
+    /// An instance's port. Receives broadcast, multicast and unknown unicast frames.
     Instance,
-    /// Leads to frames that are kept for a frozen instance: receives nothing else.
+    /// The packet buffer's port, for frames addressed to frozen instances. Receives no flooded frames.
     Hold,
-    /// Leads to other nodes: receives nothing else. The kernel answers ARP requests for addresses that point at it.
+    /// The VXLAN port to other nodes. Receives no flooded frames. The kernel answers ARP requests for
+    /// addresses forwarded to it.
     Tunnel,
-    /// Leads to whoever finds out where an address is: receives ARP requests that the kernel can't answer, and frames for addresses
-    /// that point nowhere. Receives nothing that came through the tunnel.
+    /// The endpoint miss port. Receives ARP requests that the kernel can't answer and unknown unicast frames,
+    /// but nothing from the tunnel.
     Ask,
 }
 
-/// Switches learning off on a port of a bridge and sets what it receives. To be repeated whenever the port
-/// joined a bridge, because leaving one forgets it.
+/// Disables learning on a bridge port and sets its flooding options. Call this whenever the port joins a
+/// bridge, because leaving one resets the options.
 pub(crate) async fn set_port(netlink: &Netlink, port: &Link, role: Role) -> Result<(), LinkError> {
     let searches = matches!(role, Role::Instance | Role::Ask);
     let message = LinkBridgePort::new(port.index)
@@ -149,7 +145,7 @@ pub(crate) async fn set_port(netlink: &Netlink, port: &Link, role: Role) -> Resu
         .flood(searches)
         .bcast_flood(searches)
         .mcast_flood(role == Role::Instance)
-        // Isolated ports don't reach each other.
+        // Isolated ports can't forward to each other.
         .isolated(matches!(role, Role::Tunnel | Role::Ask))
         .neigh_suppress(matches!(role, Role::Tunnel | Role::Ask))
         .build();

@@ -1,11 +1,12 @@
-//! Encrypts what nodes send each other for their containers (WireGuard).
+//! Encrypts container traffic between nodes with WireGuard.
 //!
 //! ```text
 //! dray-vx --datagram to another node's tunnel--> dray-wg --encrypted--> dray-wg of that node --> its dray-vx
 //! ```
 //!
-//! A routing rule leads the tunnel's datagrams into the link. The tunnel knows nothing of it. The private key is made here and kept by
-//! the kernel alone. If there is a link of this name already, it is used: a program may have made it on a kernel without WireGuard.
+//! A routing rule sends the VXLAN datagrams through the WireGuard link, transparently to the tunnel. The
+//! private key is generated on the node and stored only in the kernel. An existing link with the same name is
+//! reused: a userspace implementation may have created it on a kernel without WireGuard.
 
 use crate::node::{ENCRYPTING, NodeError, NodeNetwork, WIREGUARD_OVERHEAD_BYTES, set, underlay_mtu};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,37 +21,37 @@ use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::NetNsError;
 use crate::tool;
 
-/// The program that sets keys and peers.
+/// The binary that configures WireGuard keys and peers.
 const WG: &str = "wg";
-/// The link's own address, which nobody uses: the same on each node.
+/// Placeholder address of the WireGuard link. It is the same on every node and carries no traffic.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
-/// The usual port for encrypted packets (UDP).
+/// WireGuard's default UDP port.
 pub const WIREGUARD_PORT: u16 = 51820;
-/// The routing table for what is to be encrypted.
+/// The routing table for traffic that must be encrypted.
 const TABLE: u32 = 51820;
 
-/// Why nothing can be encrypted.
+/// An error while setting up WireGuard encryption.
 #[derive(Debug, thiserror::Error)]
 pub enum EncryptionError {
     /// `wg` could not be run.
-    #[error("run {WG} (Debian's package wireguard-tools has it)")]
+    #[error("failed to run {WG} (install the wireguard-tools package)")]
     Run(#[source] io::Error),
-    /// `wg` has refused something.
-    #[error("{WG}: {0}")]
+    /// `wg` exited with an error. Holds its stderr.
+    #[error("{WG} failed: {0}")]
     Refused(String),
-    /// A link, a route or a rule could not be made.
-    #[error("a kernel with WireGuard is needed")]
+    /// The WireGuard link, its route or its routing rule could not be created.
+    #[error("failed to set up the WireGuard link (the kernel must support WireGuard)")]
     Link(#[from] LinkError),
-    /// The network between the nodes doesn't fit.
+    /// No link has the underlay address, or its MTU is too small.
     #[error(transparent)]
     Underlay(#[from] NodeError),
-    /// The node's namespace could not be joined.
+    /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
 }
 
-/// Makes the link that encrypts what goes from an underlay address to a port of other nodes. Returns this node's public key. May be
-/// repeated: what is there stays.
+/// Sets up the WireGuard link, routes UDP traffic to `port` on other nodes through it, and returns this
+/// node's public key. Idempotent: an existing link and key are kept.
 pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, EncryptionError> {
     let netlink = Netlink::open()?;
     if netlink.find(ENCRYPTING).await?.is_none() {
@@ -63,12 +64,13 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     }
     let mtu = underlay_mtu(&netlink, underlay).await? - WIREGUARD_OVERHEAD_BYTES;
     let link = netlink.get(ENCRYPTING).await?;
-    // Packets come in here from addresses to which others leave elsewhere. The kernel allows that to links with some address.
+    // Routing is asymmetric here, so use loose reverse path filtering. The kernel applies it only to links
+    // that have an address.
     set(&format!("net/ipv4/conf/{ENCRYPTING}/rp_filter"), "2");
     netlink.add_address(&link, ADDRESS.into()).await?;
     let link = link.index;
     netlink.change("set the MTU of", ENCRYPTING, by_index(link).mtu(mtu).up().build()).await?;
-    // What this node itself sends: the tunnel's datagrams, and not those that it forwards for tasks.
+    // Match only locally generated packets: the tunnel's datagrams, not those forwarded for tasks.
     let what = vec![
         RuleAttribute::Iifname("lo".to_owned()),
         RuleAttribute::IpProtocol(IpProtocol::Udp),
@@ -79,7 +81,7 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
 }
 
 impl NodeNetwork {
-    /// Encrypts for these nodes from now on, and for no others: their underlay addresses, and their public keys. Blocks for some
+    /// Replaces the WireGuard peers with `nodes`, a map from underlay address to public key. Blocks for a few
     /// milliseconds.
     pub fn encrypt_for(&self, nodes: &BTreeMap<Ipv4Addr, String>) -> Result<(), EncryptionError> {
         self.namespace().run(|| {
@@ -94,7 +96,7 @@ impl NodeNetwork {
     }
 }
 
-/// The arguments of `wg set` that turn the known peers, as `wg show` lists them, into these.
+/// Returns the `wg set` arguments that turn the current peers, as listed by `wg show`, into `nodes`.
 fn changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> {
     let known = known.lines().filter_map(|line| line.split_once('\t'));
     let known: BTreeSet<(String, String)> = known.map(|(key, ip)| (key.to_owned(), ip.to_owned())).collect();
@@ -108,7 +110,7 @@ fn changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> {
     gone.chain(new).flatten().collect()
 }
 
-/// Runs `wg`, and returns what it prints.
+/// Runs `wg` and returns its stdout.
 fn wg(arguments: &[&str], input: &str) -> Result<String, EncryptionError> {
     let ended = tool::run(WG, arguments, input).map_err(EncryptionError::Run)?;
     if ended.status.success() {

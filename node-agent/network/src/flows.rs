@@ -1,16 +1,18 @@
-//! Connections between tasks and the world outside of the cluster, as the kernel tracks them (conntrack), and how they go on when
-//! their task moves.
+//! Connections between tasks and hosts outside the cluster, as tracked by conntrack, and how they survive
+//! migration.
 //!
-//! Such a connection hangs on the node where it began: that node translates addresses for it, so the other end knows that node and no
-//! other. When the task moves, its new node learns of these connections from the old one. It notes each in its own table with a mark
-//! that names the old node, and sends what belongs to it there:
+//! An external connection is tied to the node where it was opened, its *gateway*: that node performs NAT, so
+//! the remote end knows only that node's address. When the task migrates, the source hands these connections
+//! to the target. The target adds a conntrack entry for each, with a mark that identifies the gateway, and
+//! routes the connection's packets there:
 //!
 //! ```text
-//!   before:  task on node 1 --> node 1 translates --> outside
-//!   after:   task on node 2 --> node 2 sees the mark --> node 1 translates --> outside
+//!   before:  task on node 1 --> NAT on node 1 --> outside
+//!   after:   task on node 2 --> node 2 routes by mark --> NAT on node 1 --> outside
 //! ```
 //!
-//! Answers take the way to the task that all packets take. The kernel forgets the entry when the connection ends.
+//! Replies reach the task through the overlay like any other packet. The kernel removes the entry when the
+//! connection closes.
 
 use crate::service::Service;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,65 +41,65 @@ use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::node::NodeNetwork;
 
-/// What the mark of a connection that hangs on another node begins with. The rest is the end of that node's address.
+/// Top byte of the conntrack mark of a connection whose gateway is another node. The other bytes are the low
+/// bytes of the gateway's address.
 pub(crate) const MARK: u32 = 0xd7 << 24;
-/// The part of the mark that says so.
+/// Selects the bits of a conntrack mark that hold [`MARK`].
 pub(crate) const MARK_MASK: u32 = 0xff << 24;
 
-/// How long the kernel remembers connections over which nothing is sent, in seconds: as long as those that it has seen from the
-/// beginning.
+/// Idle timeouts of the conntrack entries that Dray adds, in seconds. They match those of entries that the
+/// kernel creates itself.
 const TCP_TIMEOUT_S: u32 = 432_000;
 const UDP_TIMEOUT_S: u32 = 180;
 
 /// The state ESTABLISHED of a TCP connection (`enum tcp_conntrack`).
 const ESTABLISHED: u8 = 3;
-/// The first of the states after both ends have closed it.
+/// The first TCP conntrack state in which both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
-/// Packets aren't checked against each other: this node sees only those of one side (`IP_CT_TCP_FLAG_BE_LIBERAL`).
+/// Disables TCP window tracking, because this node sees only one direction of the connection
+/// (`IP_CT_TCP_FLAG_BE_LIBERAL`).
 const LIBERAL: u8 = 0x08;
-/// The attributes that say so for each side (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
+/// Netlink attributes for the TCP flags of each direction (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
 const FLAGS_OF_ASKER: u16 = 4;
 const FLAGS_OF_ASKED: u16 = 5;
 
-/// Room for the kernel's answers, in bytes.
+/// Size of the buffer for netlink responses.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A connection between a task and somebody outside of the cluster.
+/// A connection between a task and a host outside the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Flow {
     /// The task's address and port.
     pub task: SocketAddrV4,
-    /// The other end.
+    /// The external peer's address and port.
     pub outside: SocketAddrV4,
-    /// How they talk.
     pub transport: Transport,
-    /// The node on which it hangs, by its address in the cluster's range.
+    /// Overlay address of the node that performs NAT for the connection.
     pub gateway: Ipv4Addr,
 }
 
-/// The kernel's table of connections can't be used.
+/// An error while listing or rerouting external connections.
 #[derive(Debug, thiserror::Error)]
 pub enum FlowError {
-    /// The kernel doesn't answer, or refuses.
-    #[error("{operation} the kernel's table of connections")]
+    /// A conntrack netlink request failed.
+    #[error("failed to {operation} the conntrack table")]
     Table {
-        /// What was tried.
         operation: &'static str,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// No way to the other node could be made.
+    /// The route to a connection's gateway node could not be added.
     #[error(transparent)]
     Way(#[from] LinkError),
-    /// The node's namespace could not be joined.
+    /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
 }
 
 impl NodeNetwork {
-    /// The connections with the outside that a task has by way of this node, and those that go on from here through others. For a task
-    /// that leaves: a connection that somebody outside is just opening is forgotten. Who asks again is led to where the task is then.
+    /// Lists the external connections of a task that is migrating away, whether their gateway is this node or
+    /// another. Inbound connections that are still in the handshake are deleted from conntrack, so that the
+    /// client's retry reaches the task's new node.
     pub fn flows(&self, task: Ipv4Addr) -> Result<Vec<Flow>, FlowError> {
         let (range, own) = (self.spec().overlay, self.spec().overlay.addr());
         self.table(|table| {
@@ -119,7 +121,8 @@ impl NodeNetwork {
         })
     }
 
-    /// How many connections each task has with the outside by way of this node, also if the task is elsewhere.
+    /// Counts, per task, the external connections for which this node performs NAT, including tasks that now
+    /// run elsewhere.
     pub fn passing(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
         let range = self.spec().overlay;
         let mut count = BTreeMap::new();
@@ -131,7 +134,7 @@ impl NodeNetwork {
         Ok(count)
     }
 
-    /// Has connections of a task that came here go on through the nodes on which they hang.
+    /// Routes the external connections of a task that migrated here through their gateway nodes.
     pub async fn lead_back(&self, flows: &[Flow]) -> Result<(), FlowError> {
         let own = self.spec().overlay.addr();
         let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != own).collect();
@@ -146,23 +149,25 @@ impl NodeNetwork {
         }
     }
 
-    /// Sends packets with a node's mark to that node. May be repeated.
+    /// Adds a policy route that sends packets carrying a gateway's mark to that gateway. Idempotent.
     async fn ensure_way(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let by = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(self.bridge());
         let mark = mark_of(gateway);
-        // Only what comes in from a task: the datagram that carries it to the other node inherits the mark.
+        // Match only packets from tasks: the VXLAN datagram that carries them to the gateway inherits the
+        // mark.
         let what = vec![RuleAttribute::Iifname(BRIDGE.to_owned()), RuleAttribute::FwMark(mark)];
         self.netlink().lead(what, mark, by).await
     }
 
     fn table<T: Send>(&self, work: impl FnOnce(&mut Table) -> io::Result<T> + Send) -> Result<T, FlowError> {
         let opened = self.namespace().run(|| Table::open().and_then(|mut table| work(&mut table)))?;
-        opened.map_err(|cause| FlowError::Table { operation: "use", cause })
+        opened.map_err(|cause| FlowError::Table { operation: "access", cause })
     }
 }
 
-/// Forgets where datagrams to published ports have gone, if nobody can serve there any more, or couldn't yet. Clients that go on sending
-/// would keep the old way open for ever. Blocks for as long as the kernel's list takes.
+/// Deletes the conntrack entries of UDP flows to published ports that don't lead to a ready task. Otherwise a
+/// client that keeps sending would keep its stale entry alive forever. Blocks while the kernel dumps the
+/// table.
 pub(crate) fn forget_datagrams(
     own: Ipv4Addr,
     published: &BTreeMap<(Transport, u16), Published>,
@@ -181,18 +186,18 @@ pub(crate) fn forget_datagrams(
     Ok(())
 }
 
-/// The mark of connections that hang on a node.
+/// Returns the conntrack mark for connections whose gateway is this address.
 fn mark_of(gateway: Ipv4Addr) -> u32 {
     MARK | u32::from(gateway) & !MARK_MASK
 }
 
-/// The kernel's table of connections.
+/// A netlink connection to the kernel's conntrack table.
 struct Table {
     socket: Socket,
     buffer: Vec<u8>,
 }
 
-/// One connection, as its first packet went and as answers come.
+/// A conntrack entry: the original and reply tuples of one connection.
 #[derive(Debug, Default)]
 struct Entry {
     asked: End,
@@ -200,11 +205,11 @@ struct Entry {
     transport: Option<Transport>,
     mark: u32,
     is_translated: bool,
-    /// Where a TCP connection stands (`enum tcp_conntrack`).
+    /// TCP conntrack state (`enum tcp_conntrack`).
     state: Option<u8>,
 }
 
-/// From where to where packets go.
+/// Source and destination of one direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct End {
     from: SocketAddrV4,
@@ -241,7 +246,8 @@ impl Table {
         }
     }
 
-    /// Notes a connection that hangs on another node, instead of what was known of one with the same ends.
+    /// Adds an entry for a connection whose gateway is another node, replacing any entry with the same
+    /// addresses and ports.
     fn note(&mut self, flow: &Flow) -> io::Result<()> {
         let ends = End { from: flow.task, to: flow.outside };
         self.forget(ends, flow.transport)?;
@@ -266,7 +272,7 @@ impl Table {
         self.request(ConntrackMessage::New(attributes), NLM_F_CREATE)
     }
 
-    /// Forgets a connection; not knowing it is success.
+    /// Deletes a conntrack entry. Succeeds if it doesn't exist.
     fn forget(&mut self, asked: End, transport: Transport) -> io::Result<()> {
         let asked = ConntrackAttribute::CtaTupleOrig(asked.tuple(transport));
         match self.request(ConntrackMessage::Delete(vec![asked]), 0) {
@@ -275,7 +281,7 @@ impl Table {
         }
     }
 
-    /// Sends a request and waits until the kernel has done it.
+    /// Sends a netlink request and waits for the kernel's acknowledgment.
     fn request(&mut self, message: ConntrackMessage, flags: u16) -> io::Result<()> {
         self.send(message, flags | NLM_F_ACK)?;
         for message in self.receive()? {
@@ -304,7 +310,7 @@ impl Table {
         let mut messages = Vec::new();
         while !rest.is_empty() {
             let message = NetlinkMessage::<NetfilterMessage>::deserialize(rest).map_err(io::Error::other)?;
-            // Each begins at a multiple of four.
+            // Netlink messages are aligned to four bytes.
             let taken = usize::try_from(message.header.length).map_err(io::Error::other)?.next_multiple_of(4);
             rest = rest.get(taken.max(4)..).unwrap_or_default();
             messages.push(message);
@@ -365,7 +371,7 @@ impl End {
 }
 
 impl Entry {
-    /// What the kernel says of one connection; `None`: not one with ports.
+    /// Parses a conntrack netlink message. Returns `None` unless it describes a TCP or UDP connection.
     fn read(message: NetfilterMessage) -> Option<Entry> {
         let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
             return None;
@@ -388,7 +394,7 @@ impl Entry {
         entry.transport.is_some().then_some(entry)
     }
 
-    /// Whether both ends have closed it. The kernel remembers it for a while.
+    /// Whether both ends have closed the connection. Conntrack keeps such entries for a while.
     fn is_over(&self) -> bool {
         self.state.is_some_and(|state| state >= TIME_WAIT)
     }
@@ -397,7 +403,7 @@ impl Entry {
         self.state.is_some_and(|state| state < ESTABLISHED)
     }
 
-    /// The task of a connection with the outside that this node translates.
+    /// Returns the task's address if this is an open external connection for which this node performs NAT.
     fn passes(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
         let task = if is_ours(self.asked.from.ip()) { self.asked.from } else { self.answered.from };
         let outside = if is_ours(self.asked.from.ip()) { self.asked.to } else { self.asked.from };
@@ -405,14 +411,14 @@ impl Entry {
         (passes && is_ours(task.ip()) && !is_ours(outside.ip())).then_some(*task.ip())
     }
 
-    /// The connection as its task sees it, if it is one of a task with somebody else by way of a node.
+    /// Returns the connection as its task sees it, if it is open and a node performs NAT for it.
     fn flow(&self, own: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
         let transport = self.transport?;
         let hangs_elsewhere = self.mark & MARK_MASK == MARK;
         if self.is_over() || !hangs_elsewhere && !self.is_translated {
             return None;
         }
-        // The node may have replaced the address of either end: the task is who sends what the other end then gets.
+        // NAT may have rewritten either end, so use the tuple in which the task is the sender.
         let (task, outside) = if is_task(self.asked.from.ip()) {
             (self.asked.from, self.asked.to)
         } else {
@@ -437,13 +443,13 @@ pub enum Transport {
     Udp,
 }
 
-/// Where a port of the node leads.
+/// The backends of a port that is published on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Published {
-    /// One of these tasks is chosen for each connection.
+    /// The tasks from which one is chosen for each connection.
     pub to: Service,
-    /// On which port they listen.
+    /// The port on which the tasks listen.
     pub port: u16,
-    /// All tasks that can serve, also those that aren't chosen here.
+    /// All ready tasks, including those that this node doesn't choose from.
     pub ready: BTreeSet<Ipv4Addr>,
 }

@@ -1,17 +1,17 @@
-//! Which way an address lies: the kernel's entries for everything that runs on *other* nodes.
+//! Forwarding (FDB) and neighbor entries for addresses on *other* nodes.
 //!
-//! There are entries only for addresses that somebody on this node has needed ([`crate::asked`]). Three tables decide over what is
-//! sent there: the bridge answers ARP requests from the node's neighbours, its own table says "into the tunnel", and the tunnel's
-//! says to which node. Entries of tasks on this node belong to [`crate::shield`]: while a MAC points at a local instance, nothing here
-//! moves it, however old the state is that we were given.
+//! Entries are added on demand ([`crate::asked`]). Three tables are involved: the neighbor table lets the
+//! bridge answer ARP requests, the bridge's FDB selects the tunnel port, and the tunnel's FDB selects the
+//! node. Entries of local tasks belong to [`crate::shield`]: while a MAC points at a local instance, this
+//! module never redirects it, however stale the caller's state is.
 //!
 //! ```text
-//!   a task moves from node 1 to node 2:   node 1: hold -> tunnel, tunnel: -> node 2
-//!                                         node 2: tunnel -> local port (shield lowered)
-//!                                         node 3:                 tunnel: node 1 -> node 2, one atomic replace
+//!   a task migrates from node 1 to node 2:   node 1: buffer -> tunnel, tunnel: -> node 2
+//!                                            node 2: tunnel -> local port (unblocked)
+//!                                            node 3: tunnel: node 1 -> node 2, one atomic replace
 //! ```
 //!
-//! A task's MAC follows from its address, so a neighbour that is out of date is still right.
+//! A task's MAC is derived from its IP address, so a neighbor entry never becomes wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -30,65 +30,67 @@ use crate::netlink::{LinkError, errno};
 use crate::node::NodeNetwork;
 use crate::vxlan::TUNNEL;
 
-/// The address that stands for "everybody" in a tunnel's table.
+/// The all-zeros MAC, which marks flood destinations in a VXLAN FDB.
 const EVERYBODY: Mac = Mac([0; 6]);
 
-/// Never ages, and is forwarded rather than delivered to the bridge itself: `NUD_NOARP | NUD_REACHABLE`.
-/// The tunnel insists on the one flag, the bridge reads the other.
+/// State of an FDB entry that never expires and is forwarded rather than delivered to the bridge itself:
+/// `NUD_NOARP | NUD_REACHABLE`. The tunnel requires one flag, and the bridge reads the other.
 const STATIC: NeighbourState = NeighbourState::Other(0x42);
 
-/// Fractions of a second in which the kernel tells how old an entry is (`USER_HZ`, the same on every architecture that we run on).
+/// The unit in which the kernel reports the age of an FDB entry (`USER_HZ`, the same on all supported
+/// architectures).
 const TICKS_PER_SECOND: u32 = 100;
 
-/// Where the bridge sends a MAC.
+/// The kind of port to which the bridge forwards a MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Into the tunnel.
+    /// The VXLAN tunnel to other nodes.
     Tunnel,
-    /// To an instance on this node.
+    /// An instance on this node.
     Local,
-    /// To the frames kept for a frozen instance.
+    /// The packet buffer of a frozen instance.
     Hold,
 }
 
-/// Where the tunnel sends what is for an address.
+/// The tunnel's FDB entry for an address on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remote {
-    /// The underlay address of the node that has it.
+    /// Underlay address of the node that hosts the endpoint.
     pub node: Ipv4Addr,
-    /// For how long nothing was sent there.
+    /// Time since the entry was last used.
     pub idle: Duration,
 }
 
-/// The tables as the kernel has them.
+/// A snapshot of the kernel's forwarding databases (FDBs).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {
-    /// The tunnel's table.
+    /// The tunnel's FDB.
     pub remote: BTreeMap<Ipv4Addr, Remote>,
-    /// The bridge's table.
+    /// The bridge's FDB.
     pub ways: BTreeMap<Mac, Way>,
-    /// Nodes that frames for everybody are sent to. Agents of version 0.1 did that; now nothing is.
+    /// Flood destinations of the tunnel. Only agents of version 0.1 created them.
     flood: BTreeSet<Ipv4Addr>,
 }
 
 impl NodeNetwork {
-    /// Sends what is for an address to a node, from now on and instead of any other. May be repeated, and then mends what is missing.
+    /// Forwards traffic for `address` to `node`, replacing any previous node. Idempotent, and restores
+    /// missing entries.
     pub async fn direct(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
         let mut elsewhere = self.elsewhere.lock().await;
-        // First, so that no frame is sent where nobody waits for it.
+        // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
         let entry = self.entry(self.tunnel(), Mac::of(address)).flags(NeighbourFlags::Own);
         let pointed = entry.destination(node.into()).replace().execute().await;
-        pointed.map_err(LinkError::of("point an address at a node on", TUNNEL))?;
+        pointed.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
         elsewhere.insert(address, node);
         let neighbours = self.netlink().handle().neighbours();
         let neighbour = neighbours.add(self.bridge(), address.into()).link_layer_address(&Mac::of(address).0);
-        neighbour.replace().execute().await.map_err(LinkError::of("add a neighbour on", BRIDGE))?;
-        // Whoever has the task here, or holds its frames, decides where they go next.
+        neighbour.replace().execute().await.map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
+        // Keep an existing bridge entry: it belongs to a local instance or to its packet buffer.
         let way = self.entry(self.tunnel(), Mac::of(address)).flags(NeighbourFlags::Controller);
-        ignore(libc::EEXIST, way.execute().await, "point an address at")
+        ignore(libc::EEXIST, way.execute().await, "add a bridge forwarding entry for")
     }
 
-    /// Forgets where an address is. May be repeated.
+    /// Removes the forwarding and neighbor entries of a remote address. Idempotent.
     pub async fn forget(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let mut elsewhere = self.elsewhere.lock().await;
         let mac = Mac::of(address);
@@ -99,28 +101,29 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// The addresses that are directed to other nodes, and those nodes.
+    /// Returns all known remote addresses, each with the underlay address of its node.
     pub async fn directed(&self) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
         self.elsewhere.lock().await.clone()
     }
 
-    /// The node that an address is directed to.
+    /// Returns the underlay address of the node to which traffic for `address` is forwarded.
     pub async fn node_of(&self, address: Ipv4Addr) -> Option<Ipv4Addr> {
         self.elsewhere.lock().await.get(&address).copied()
     }
 
-    /// Lets the frames of a task go where it is that were kept until now.
+    /// Stops sending a task's frames to the packet buffer, and forwards them to the task's node if that is
+    /// known.
     pub(crate) async fn let_pass(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let elsewhere = self.elsewhere.lock().await;
         if elsewhere.contains_key(&address) {
             return self.steer(Mac::of(address), self.tunnel(), TUNNEL).await;
         }
-        // Who sends to it next has it looked for.
+        // Without an entry, the next frame to the address triggers an endpoint lookup.
         self.delete(entry_message(self.hold_port(), Mac::of(address), NeighbourFlags::Controller, None)).await
     }
 
-    /// Takes over what an earlier agent has left: where addresses are, but neither the ways of frames that nobody holds any more,
-    /// nor a list of nodes to flood.
+    /// Adopts the remote endpoints that a previous agent left in the kernel, and deletes its packet buffer
+    /// entries and flood destinations.
     pub(crate) async fn adopt_forwarding(&self) -> Result<(), LinkError> {
         let Tables { remote, ways, flood } = self.tables().await?;
         let mut elsewhere = self.elsewhere.lock().await;
@@ -134,13 +137,13 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Reads both tables.
+    /// Reads the FDBs of the bridge and the tunnel.
     pub async fn tables(&self) -> Result<Tables, LinkError> {
         let request = self.netlink().handle().neighbours().get();
         let mut entries = request.set_address_family(AddressFamily::Bridge).execute();
         let mut tables = Tables::default();
         while let Some(entry) =
-            entries.try_next().await.map_err(LinkError::of("list forwarding of", TUNNEL))?
+            entries.try_next().await.map_err(LinkError::of("list the forwarding entries of", TUNNEL))?
         {
             self.note_entry(&mut tables, &entry);
         }
@@ -172,24 +175,24 @@ impl NodeNetwork {
         }
     }
 
-    /// Points a MAC at a port of the bridge, from now on and instead of any other; one atomic replace.
+    /// Atomically points a MAC address at a bridge port, replacing any previous FDB entry.
     pub(crate) async fn steer(&self, mac: Mac, port: u32, name: &str) -> Result<(), LinkError> {
         let entry = self.entry(port, mac).flags(NeighbourFlags::Controller).replace();
-        entry.execute().await.map_err(LinkError::of("point an address at", name))
+        entry.execute().await.map_err(LinkError::of("add a bridge forwarding entry for", name))
     }
 
     fn entry(&self, port: u32, mac: Mac) -> NeighbourAddRequest {
         self.netlink().handle().neighbours().add_bridge(port, &mac.0).state(STATIC)
     }
 
-    /// Deletes an entry; not having it is success.
+    /// Deletes an FDB or neighbor entry. Succeeds if it doesn't exist.
     async fn delete(&self, entry: NeighbourMessage) -> Result<(), LinkError> {
         let deleted = self.netlink().handle().neighbours().del(entry).execute().await;
         ignore(libc::ENOENT, deleted, "delete a forwarding entry of")
     }
 }
 
-/// Takes one error of the kernel for success.
+/// Treats the errno `expected` as success.
 fn ignore(expected: i32, result: Result<(), Error>, operation: &'static str) -> Result<(), LinkError> {
     match result {
         Err(cause) if errno(&cause) != Some(expected) => Err(LinkError::of(operation, TUNNEL)(cause)),
@@ -223,7 +226,8 @@ fn link_address(entry: &NeighbourMessage) -> Option<Mac> {
     })
 }
 
-/// The node of a tunnel's entry. The family of these messages is the bridge's, so the address comes raw.
+/// Returns the destination node of a tunnel FDB entry. These messages have the family `AF_BRIDGE`, so the
+/// address may arrive as raw bytes.
 fn node_address(entry: &NeighbourMessage) -> Option<Ipv4Addr> {
     entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(node)) => Some(*node),
@@ -234,7 +238,7 @@ fn node_address(entry: &NeighbourMessage) -> Option<Ipv4Addr> {
     })
 }
 
-/// For how long nothing was sent to an entry of the tunnel's.
+/// Returns the time since a tunnel FDB entry was last used.
 fn idle(entry: &NeighbourMessage) -> Duration {
     let ticks = entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::CacheInfo(info) => Some(info.used),
@@ -243,7 +247,8 @@ fn idle(entry: &NeighbourMessage) -> Duration {
     Duration::from_secs((ticks.unwrap_or_default() / TICKS_PER_SECOND).into())
 }
 
-/// Whether an entry is in `bridge`'s table and was programmed; the bridge's own addresses are permanent.
+/// Whether an entry is a static one in the FDB of `bridge`. The bridge's own addresses are permanent entries
+/// and don't count.
 fn is_static_entry_of(entry: &NeighbourMessage, bridge: u32) -> bool {
     let ours = entry.attributes.contains(&NeighbourAttribute::Controller(bridge));
     ours && entry.header.state == NeighbourState::Noarp

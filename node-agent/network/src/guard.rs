@@ -1,8 +1,8 @@
-//! The node's packet filter: who may send what, and what may come in from outside.
+//! The node's nftables firewall: anti-spoofing, network policy, published ports and NAT.
 //!
-//! [`rules::text`] writes all rules as one file for `nft`, which replaces the old ones in one step: there is no moment without
-//! rules, and none in which only half of them hold. The tables are called `dray`. Nobody else's tables are touched, and
-//! whatever another table drops stays dropped.
+//! [`rules::text`] renders the whole ruleset as one file, which `nft` applies atomically: the node is never
+//! without rules or with only some of them. Dray's tables are named `dray`. Other tables are left alone, and
+//! packets that they drop stay dropped.
 
 mod rules;
 
@@ -15,10 +15,10 @@ use std::{fs, io};
 use crate::netns::NetNsError;
 use crate::node::{NodeNetwork, set};
 
-/// The program that loads the rules.
+/// The binary that loads the ruleset.
 const NFT: &str = "nft";
 
-/// Some of what the rules need of the kernel: not every kernel has it.
+/// A sample ruleset with features that the firewall needs and that not every kernel has.
 const PROBE: &str = "
 table bridge dray {
     chain probe {
@@ -34,60 +34,62 @@ table ip dray {
 }
 ";
 
-/// Where the kernel has its settings for each link.
+/// Directory of the per-link IPv4 sysctls.
 const LINK_SETTINGS: &str = "/proc/sys/net/ipv4/conf";
 
-/// How long a connection is remembered that is closed on one side, in seconds.
+/// Minimum conntrack timeout for half-closed TCP connections, in seconds.
 const HALF_CLOSED_S: u32 = 3600;
 
-/// What the packet filter of a node goes by.
+/// The input from which a node's firewall ruleset is rendered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// The address of each instance on this node. An instance can send from no other address.
+    /// The IP address of each instance on this node. Packets from an instance with any other source address
+    /// are dropped.
     pub instances: BTreeMap<String, Ipv4Addr>,
-    /// Tasks that are on this node, and neither come nor go. Clients outside see them directly.
+    /// Tasks on this node that are not migrating. Their external clients are not masqueraded, so the tasks
+    /// see the real client address.
     pub here: BTreeSet<Ipv4Addr>,
-    /// Tasks of this node to which only some may connect, and the addresses of those.
+    /// Local tasks with an ingress policy, each with the addresses that may connect to it.
     pub closed: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
-    /// Tasks of this node that may send nothing to the outside.
+    /// Local tasks that may not connect to hosts outside the cluster.
     pub sealed: BTreeSet<Ipv4Addr>,
-    /// The underlay address of each node of the cluster, and its address in the cluster's range. Empty: not known yet, and tunnelled
-    /// frames are taken from everybody.
+    /// Maps each node's underlay address to its overlay address. While it is empty (nodes not known yet),
+    /// VXLAN packets are accepted from any host.
     pub nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// Whether tasks may connect to what runs on the nodes beside Dray.
+    /// Whether tasks may connect to services that run on the nodes outside of Dray.
     pub opens_nodes: bool,
-    /// Ports of this node that lead to tasks.
+    /// Ports of this node that are forwarded to tasks.
     pub published: BTreeMap<(Transport, u16), Published>,
 }
 
-/// Why the packet filter can't be set.
+/// An error while applying or checking the firewall.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     /// `nft` could not be started.
-    #[error("run {NFT} (Debian's package nftables has it)")]
+    #[error("failed to run {NFT} (install the nftables package)")]
     Run(#[source] io::Error),
-    /// `nft` refused the rules.
-    #[error("{NFT} refuses the rules: {0}")]
+    /// `nft` rejected the ruleset. Holds the first lines of its stderr.
+    #[error("{NFT} rejected the firewall rules: {0}")]
     Refused(String),
-    /// A setting of the kernel could not be written.
-    #[error("let packets pass from link to link ({LINK_SETTINGS})")]
+    /// A link's `forwarding` sysctl could not be written.
+    #[error("failed to enable IP forwarding in {LINK_SETTINGS}")]
     Forward(#[source] io::Error),
-    /// Datagrams may go on to tasks that are gone.
-    #[error("change the kernel's table of connections")]
+    /// Stale conntrack entries could not be deleted, so UDP traffic may still go to tasks that are gone.
+    #[error("failed to delete stale UDP conntrack entries")]
     Forget(#[source] io::Error),
-    /// The node's namespace could not be joined.
+    /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
 }
 
 impl NodeNetwork {
-    /// Puts these rules in the place of the earlier ones. Blocks for some 20 ms.
+    /// Atomically replaces the node's firewall rules. Blocks for about 20 ms.
     pub fn guard(&self, rules: &Rules) -> Result<(), GuardError> {
         self.namespace().run(|| {
             let node = rules::Node { spec: self.spec(), is_router: is_router() };
             load("-f", &rules::text(&node, rules))?;
             be_patient();
-            // After that: what is forwarded from now on is filtered.
+            // Enable forwarding only after the rules are loaded, so that all forwarded traffic is filtered.
             if !node.is_router {
                 forward().map_err(GuardError::Forward)?;
             }
@@ -95,7 +97,7 @@ impl NodeNetwork {
         })?
     }
 
-    /// Whether the rules are still there: whoever loads `/etc/nftables.conf` deletes all.
+    /// Whether Dray's nftables tables still exist. Loading `/etc/nftables.conf` flushes the whole ruleset.
     pub fn is_guarded(&self) -> Result<bool, GuardError> {
         self.namespace().run(|| {
             let listed = tool::run(NFT, &["list", "tables"], "").map_err(GuardError::Run)?;
@@ -107,9 +109,9 @@ impl NodeNetwork {
     }
 }
 
-/// Has the kernel keep connections that it tracks for as long as their ends do. By default it forgets one that is closed on one side
-/// after a minute, and takes a packet that is late, or far ahead, for none of its connection: the node itself gets it then, and resets
-/// the connection.
+/// Makes conntrack track a TCP connection for as long as its ends use it. By default, conntrack drops a
+/// half-closed connection after a minute and treats out-of-window packets as invalid. Such packets are then
+/// delivered to the node itself, which resets the connection.
 fn be_patient() {
     set("net/netfilter/nf_conntrack_tcp_be_liberal", "1");
     for state in ["close_wait", "fin_wait"] {
@@ -123,13 +125,14 @@ fn be_patient() {
     }
 }
 
-/// Whether the machine forwards packets anyway. Then what it forwards for others isn't our business.
+/// Whether IP forwarding is enabled machine-wide. If so, the firewall leaves forwarded traffic that isn't
+/// Dray's alone.
 fn is_router() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|on| on.trim() == "1")
 }
 
-/// Lets packets in from each link that the machine has now, so that they can get to tasks, and answers, too. The setting for all
-/// links stays off: by that another agent sees that the machine is no router.
+/// Enables IP forwarding on each existing link, so that inbound packets and replies can reach tasks. The
+/// global setting stays off, which is how the next agent knows that the machine is not a router.
 fn forward() -> io::Result<()> {
     for link in fs::read_dir(LINK_SETTINGS)? {
         let setting = link?.path().join("forwarding");
@@ -137,7 +140,7 @@ fn forward() -> io::Result<()> {
             ["all", "default", "lo"].iter().any(|name| setting.ends_with(format!("{name}/forwarding")));
         if !is_own && fs::read_to_string(&setting).is_ok_and(|on| on.trim() == "0") {
             match fs::write(&setting, "1") {
-                // A link that has just gone, such as that of a container.
+                // The link was just deleted, for example with its container.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 written => written?,
             }
@@ -146,15 +149,12 @@ fn forward() -> io::Result<()> {
     Ok(())
 }
 
-/// Finds out whether this machine can have a packet filter. Changes nothing.
-///
-/// # Errors
-/// What it lacks.
+/// Checks that `nft` is installed and that the kernel supports the firewall's features. Changes nothing.
 pub fn check_guard() -> Result<(), GuardError> {
     load("-cf", PROBE)
 }
 
-/// Gives a text to `nft`: `-f` loads it, `-cf` only looks whether that could be done.
+/// Passes a ruleset to `nft`. The flag `-f` loads it, and `-cf` only validates it.
 fn load(how: &str, text: &str) -> Result<(), GuardError> {
     let ended = tool::run(NFT, &[how, "-"], text).map_err(GuardError::Run)?;
     if ended.status.success() {

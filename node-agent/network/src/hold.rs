@@ -1,18 +1,20 @@
-//! Keeps packets of a frozen instance and delivers them when it runs again, here or elsewhere.
+//! Buffers the packets of a frozen instance and delivers them when it resumes, on this node or another.
 //!
-//! Dropping them would cost more than the freeze itself. What is sent *to* it: the peer's TCP backs its
-//! retransmission off and comes back long after the instance does. So its MAC points at the hold port, and
-//! whatever comes out there waits in a socket's buffer in the kernel; no thread has to run. What it sends
-//! *itself* behind its shield: a restored socket's first packet needs an ARP answer, and a request that
-//! was lost is repeated after a whole second. It is answered right here: the MAC follows from the address.
+//! Dropping the packets would cost more time than the freeze itself. *Incoming:* the peer's TCP would back
+//! off and retransmit long after the instance resumes. So the task's MAC is pointed at the buffer port, and
+//! its frames queue in a packet socket's kernel buffer, without any thread running. *Outgoing*, while the
+//! instance is blocked: a restored socket's first packet needs an ARP reply, and a lost ARP request is
+//! retried only after a second. This module answers such requests itself, since the MAC is derived from the
+//! IP address.
 //!
 //! ```text
-//!   source: hold incoming ---> (freeze, shield up) -+-> committed: relay to the tunnel for a while, then steer there
-//!                                                   +-> aborted: shield down, then release to the instance
-//!   target: hold outgoing ---> (restore) -----------+-> committed: shield down, then release to the bridge
+//!   source: buffer incoming ---> (freeze, block) -+-> committed: relay to the tunnel for a while, then forward there
+//!                                                 +-> aborted: unblock, then release to the instance
+//!   target: buffer outgoing ---> (restore) -------+-> committed: unblock, then release to the bridge
 //! ```
 //!
-//! If the agent dies the frames are lost and TCP sends them again: slower, still right.
+//! If the agent dies, the buffered frames are lost and TCP retransmits them, which is slower but still
+//! correct.
 
 use crate::node::{HOLD, NodeNetwork};
 use std::net::Ipv4Addr;
@@ -31,101 +33,101 @@ use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::sys::PacketSocket;
 
-/// Room for held frames per instance, in bytes; the kernel doubles it for its own bookkeeping.
+/// Socket buffer size per instance. The kernel doubles it for its own bookkeeping.
 const BUFFER_BYTES: i32 = 4 << 20;
 
-/// How soon a relay notices that it is to end.
+/// How often an idle relay checks whether it was canceled.
 const RELAY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Frames being kept that were sent to a task.
+/// A packet buffer for frames sent to a task.
 #[derive(Debug)]
 pub struct Incoming {
     keeper: Keeper,
     address: Ipv4Addr,
 }
 
-/// Frames being kept that an instance sent.
+/// A packet buffer for frames sent by an instance.
 #[derive(Debug)]
 pub struct Outgoing {
     keeper: Keeper,
-    /// The instance's host end.
+    /// Link index of the host end of the instance's veth pair.
     link: u32,
 }
 
 impl Incoming {
-    /// The task's address.
+    /// The IP address of the task whose frames are buffered.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 }
 
-/// A socket that keeps frames, and whose they are, for errors.
+/// A packet socket that buffers frames, with the name of their task or instance for error messages.
 #[derive(Debug)]
 struct Keeper {
     socket: PacketSocket,
     whose: String,
 }
 
-/// What came of a hold.
+/// Frame counts from releasing a packet buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Released {
-    /// Frames delivered.
+    /// Number of frames delivered.
     pub frames: u32,
-    /// Frames that did not fit, or could not be sent on; their senders will repeat them.
+    /// Number of frames that overflowed the buffer or could not be sent. Their senders have to retransmit
+    /// them.
     pub lost: u32,
 }
 
-/// Why frames could not be kept or released.
+/// An error while buffering or releasing frames.
 #[derive(Debug, thiserror::Error)]
 pub enum HoldError {
-    /// The socket that keeps them could not be made.
-    #[error("keep frames of {whose}")]
+    /// The packet socket could not be opened.
+    #[error("failed to open a packet buffer for {whose}")]
     Keep {
-        /// The task's address or the instance.
+        /// The task's IP address, or the instance id.
         whose: String,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The frames kept could not be read.
-    #[error("read the frames kept of {whose}")]
+    #[error("failed to read the packet buffer of {whose}")]
     Read {
-        /// The task's address or the instance.
+        /// The task's IP address, or the instance id.
         whose: String,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// A link could not be reached or pointed at.
+    /// A link lookup or a forwarding update failed.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// The node's namespace could not be joined.
+    /// The node's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
 }
 
 impl NodeNetwork {
-    /// Prepares to keep what is sent to a task, without touching it yet. Do it while the task still runs.
+    /// Opens a buffer for a task's incoming frames without redirecting any traffic yet. Call this before the
+    /// freeze.
     pub fn prepare_incoming(&self, address: Ipv4Addr) -> Result<Incoming, HoldError> {
         let keeper = self.keeper(self.hold_tail(), Some(Mac::of(address)), address.to_string())?;
         Ok(Incoming { keeper, address })
     }
 
-    /// From now on what is sent to the task is kept, wherever on this node it comes from.
+    /// Redirects all frames on this node that are addressed to the task into its buffer.
     pub async fn begin_incoming(&self, hold: &Incoming) -> Result<(), HoldError> {
         self.end_relay(hold.address).await;
         Ok(self.steer(Mac::of(hold.address), self.hold_port(), HOLD).await?)
     }
 
-    /// Delivers what was kept to an instance on this node. Lower its shield first.
+    /// Delivers the buffered frames to an instance on this node. Unblock the instance first.
     pub async fn release_to_instance(&self, hold: Incoming, instance: &str) -> Result<Released, HoldError> {
         let link = self.netlink().get(&host_end_name(instance)).await?;
         hold.keeper.release(link.index)
     }
 
-    /// Sends what was kept to the node that has the task now, and for a while whatever still comes: other
-    /// nodes learn of the move a moment later, and what they send here meanwhile would be lost. Then its frames go into the
-    /// tunnel by themselves, to where it is by then: it may have moved on. Ends at once when the task comes back.
+    /// Relays the buffered frames, and those that arrive within `how_long`, to the task's new node. Other
+    /// nodes learn of the migration slightly later, and what they send here meanwhile would be lost.
+    /// Afterwards the kernel forwards the frames to wherever the task is by then. The relay stops immediately
+    /// if the task migrates back.
     pub async fn relay_to_node(
         &self,
         hold: Incoming,
@@ -145,7 +147,8 @@ impl NodeNetwork {
         let relay = move || keeper.relay(tunnel, deadline, &until);
         let lost = |cause| HoldError::Read { whose: address.to_string(), cause: io::Error::other(cause) };
         let (keeper, released) = tokio::task::spawn_blocking(relay).await.map_err(lost)??;
-        // Under the lock: a task that comes back now is steered after this, not before.
+        // Hold the lock, so that a task that migrates back now updates the forwarding entry after this relay
+        // does.
         let mut relays = self.relays.lock().await;
         if !ended.load(Ordering::Acquire) {
             relays.remove(&address);
@@ -155,31 +158,34 @@ impl NodeNetwork {
         keeper.finish(released)
     }
 
-    /// The task is coming here: what is sent to it stays here.
+    /// Cancels the relay for a task that is migrating back to this node, so that its frames stay here.
     pub(crate) async fn end_relay(&self, address: Ipv4Addr) {
         if let Some(ended) = self.relays.lock().await.remove(&address) {
             ended.store(true, Ordering::Release);
         }
     }
 
-    /// Sends what was kept for a task that is not here, and what still comes, into the tunnel: to where it is, if it still is.
+    /// Sends the buffered frames of a task that isn't on this node into the tunnel, and resumes normal
+    /// forwarding for it.
     pub async fn release_to_tunnel(&self, hold: Incoming) -> Result<Released, HoldError> {
         self.let_pass(hold.address).await?;
         hold.keeper.release(self.tunnel())
     }
 
-    /// From now on what a shielded instance sends is kept.
+    /// Starts buffering the frames that a blocked instance sends.
     pub async fn hold_outgoing(&self, instance: &str) -> Result<Outgoing, HoldError> {
         let link = self.netlink().get(&host_end_name(instance)).await?;
         let keeper = self.keeper(link.index, None, instance.to_owned())?;
         Ok(Outgoing { keeper, link: link.index })
     }
 
-    /// Sends what was kept on its way. Lower the instance's shield first, so that answers find it.
+    /// Sends an instance's buffered outgoing frames. Unblock the instance first, so that replies can reach
+    /// it.
     pub fn release_outgoing(&self, hold: Outgoing) -> Result<Released, HoldError> {
         let Outgoing { keeper, link } = hold;
         keeper.release_by(Released::default(), |socket, frame| match Request::of(frame) {
-            // The instance wants to go on with connections that it has. What it sends next finds the way, or waits for it.
+            // Answer ARP directly so that existing connections resume. The next packet is forwarded, or waits
+            // for an endpoint lookup.
             Some(request) => socket.send(link, &request.reply()),
             None => socket.send(self.bridge(), frame),
         })
@@ -194,8 +200,8 @@ impl NodeNetwork {
 }
 
 impl Keeper {
-    /// Sends everything kept out of a link, oldest first. What comes from now on isn't kept: a sender that is quicker
-    /// than this would never let it end.
+    /// Sends all buffered frames out of a link, oldest first. Stops buffering beforehand, because a fast
+    /// sender could otherwise keep the buffer from ever draining.
     fn release(self, link: u32) -> Result<Released, HoldError> {
         self.release_more(link, Released::default())
     }
@@ -204,7 +210,7 @@ impl Keeper {
         self.release_by(released, |socket, frame| socket.send(link, frame))
     }
 
-    /// Has everything kept sent by `send`.
+    /// Stops buffering and passes every buffered frame to `send`.
     fn release_by(
         self,
         mut released: Released,
@@ -215,7 +221,7 @@ impl Keeper {
         self.finish(released)
     }
 
-    /// Has the oldest frame sent; whether there was one.
+    /// Passes the oldest buffered frame to `send`. Returns `false` if the buffer was empty.
     fn pass_on(
         &self,
         send: impl Fn(&PacketSocket, &[u8]) -> io::Result<()>,
@@ -231,7 +237,7 @@ impl Keeper {
         Ok(true)
     }
 
-    /// Passes on what comes until the deadline, or until told to end.
+    /// Forwards arriving frames to `link` until the deadline passes or the relay is canceled.
     fn relay(self, link: u32, deadline: Instant, ended: &AtomicBool) -> Result<(Self, Released), HoldError> {
         let mut released = Released::default();
         while !ended.load(Ordering::Acquire) {
@@ -244,7 +250,7 @@ impl Keeper {
         Ok((self, released))
     }
 
-    /// Waits for a frame, but not longer than this.
+    /// Waits until a frame arrives or the timeout expires.
     fn wait(&self, most: Duration) -> Result<(), HoldError> {
         let mut waiting = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
         let most = PollTimeout::try_from(most).unwrap_or(PollTimeout::MAX);
@@ -265,8 +271,9 @@ impl Keeper {
     }
 }
 
-/// Closing a packet socket waits until no CPU can still use it: 6 to 20 ms that nobody needs to wait for.
+/// Closes a packet socket on another thread, because closing blocks for 6 to 20 ms until no CPU can still be
+/// using it.
 fn close_aside(socket: PacketSocket) {
-    // Without a thread it is dropped, and so closed, right here.
+    // If the thread can't be spawned, the socket is dropped and closed here.
     drop(thread::Builder::new().name("close".to_owned()).spawn(move || drop(socket)));
 }

@@ -1,4 +1,4 @@
-//! What is changed in the network of containers that run: how large their packets may be, and which of their connections are over.
+//! Changes to the network of running containers: updating the MTU and aborting connections.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,25 +15,25 @@ use crate::tool;
 use crate::veth::CONTAINER_END;
 use crate::vxlan::TUNNEL;
 
-/// The program that ends connections (Debian's package iproute2).
+/// The binary that aborts connections (from the iproute2 package).
 const SS: &str = "ss";
-/// How many addresses it is told at once.
+/// Maximum number of addresses per `ss` invocation.
 const ADDRESSES_MAX: usize = 64;
 
-/// Connections can't be ended.
+/// An error while aborting a container's connections.
 #[derive(Debug, thiserror::Error)]
 pub enum SeverError {
     /// `ss` could not be started.
-    #[error("run {SS} (Debian's package iproute2 has it)")]
+    #[error("failed to run {SS} (install the iproute2 package)")]
     Run(#[source] io::Error),
-    /// The container's namespace could not be joined.
+    /// The container's network namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] NetNsError),
 }
 
 impl NodeNetwork {
-    /// Lets no packet between containers be larger than this, in bytes, nor larger than the network between the nodes allows here. These
-    /// containers, and those that are connected later, send no larger ones from now on, also over connections that are open.
+    /// Sets the overlay MTU, capped at what this node's underlay allows. It applies to `containers`,
+    /// including their open connections, and to containers that are connected later.
     pub async fn fit(&self, mtu: u32, containers: &[NetNs]) -> Result<(), LinkError> {
         let mtu = mtu.min(self.largest_mtu);
         self.mtu.store(mtu, Ordering::Relaxed);
@@ -54,8 +54,9 @@ async fn set_mtu(netlink: &Netlink, concerns: impl Fn(&str) -> bool, mtu: u32) -
 }
 
 impl NetNs {
-    /// Ends all connections with these addresses: whoever has one here gets an error at once (`ECONNABORTED`). A UDP socket knows nobody
-    /// any more then. Blocks for some milliseconds. A kernel that can't do this leaves them as they are.
+    /// Aborts all connections in this namespace to the given addresses. Their sockets fail immediately with
+    /// `ECONNABORTED`, and UDP sockets are disconnected. Blocks for a few milliseconds. Does nothing on a
+    /// kernel that can't destroy sockets.
     pub fn sever(&self, transport: Transport, gone: &BTreeSet<Ipv4Addr>) -> Result<(), SeverError> {
         let gone: Vec<String> = gone.iter().map(|address| format!("dst {address}")).collect();
         let which = match transport {

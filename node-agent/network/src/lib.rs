@@ -5,20 +5,20 @@
 //!            |                         |                          |                              |
 //!     dv<hash> (instance)       dv<hash> (instance)        dray-vx (VXLAN)                 dray-hold
 //!            |                         |                          |                              |
-//!      eth0 in its netns         eth0 in its netns        other nodes' tunnels          dray-held: frames kept
-//!                                                                                        for a frozen instance
-//!     dray-void (bridge, always down): shielded host ends are its ports, so nothing reaches or leaves them
-//!     dray-ask (port of dray0): what is sent to addresses that point nowhere
+//!      eth0 in its netns         eth0 in its netns        other nodes' tunnels          dray-held: packet buffer
+//!                                                                                        for frozen instances
+//!     dray-void (bridge, always down): blocked host ends are its ports, so nothing reaches or leaves them
+//!     dray-ask (port of dray0): receives frames for addresses without a forwarding entry
 //! ```
 //!
-//! Nothing here learns. Which way a MAC lies is programmed from the cluster's state, so that no stale
-//! guess can outlive a migration: [`forwarding`] owns the entries of remote tasks, [`shield`] those of
-//! local ones, [`hold`] those of frozen ones. Of an address that nobody here has needed yet there is no entry: what is sent to it
-//! comes to [`asked`], and waits there until somebody has found out where it is. Nothing is flooded to other nodes.
+//! MAC learning is disabled. Forwarding entries are programmed from the cluster state, so that no stale entry
+//! can outlive a migration: [`forwarding`] owns the entries of remote tasks, [`shield`] those of local ones,
+//! and [`hold`] those of frozen ones. Remote entries are added on demand: a frame to an unknown address goes
+//! to [`asked`] and waits until the endpoint has been looked up. Nothing is flooded to other nodes.
 //!
-//! This crate knows nothing of workloads, schedulers or migrations; it is told names, addresses and
-//! peers. Each module plans in a pure function and acts in a short loop over the plan; every action
-//! may be repeated.
+//! This crate knows nothing about workloads, schedulers or migrations; callers pass in names, addresses and
+//! peers. Each module plans in a pure function and applies the plan in a short loop. Every action is
+//! idempotent.
 
 pub mod address;
 pub mod arp;

@@ -1,7 +1,7 @@
 //! Route netlink: one connection per network namespace, and the requests that several facilities share.
 //!
-//! It decodes links into plain values for the planners and names link and operation in every error. It
-//! decides nothing.
+//! This module decodes links into plain values for the planners, and names the link and operation in every
+//! error. It makes no decisions.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -19,37 +19,31 @@ use rtnetlink::{Error, Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuild
 use crate::address::Mac;
 use crate::netns::{NetNs, NetNsError};
 
-/// A connection to the kernel's network configuration in one namespace. Cheap to clone.
+/// A route netlink connection to one network namespace. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Netlink {
     handle: Handle,
 }
 
-/// Why a request about a link failed.
+/// An error from a route netlink request.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// The kernel refused, or did not answer.
-    #[error("{operation} {link}")]
+    /// The kernel rejected the request or did not respond.
+    #[error("failed to {operation} {link}")]
     Request {
-        /// What was being done, such as `create`.
+        /// The attempted operation as a verb phrase, such as `create`.
         operation: &'static str,
-        /// To which link.
         link: String,
-        /// The kernel's answer.
         #[source]
         cause: Error,
     },
-    /// A link that must be there is not.
-    #[error("link {link} does not exist")]
+    #[error("link {link} not found")]
     Missing {
-        /// Its name.
         link: String,
     },
-    /// The connection itself failed.
-    #[error("open a netlink connection")]
+    #[error("failed to open a netlink connection")]
     Connect(#[source] io::Error),
-    /// The namespace could not be joined.
-    #[error("reach a network namespace")]
+    #[error("failed to access a network namespace")]
     Namespace(#[from] NetNsError),
 }
 
@@ -61,49 +55,47 @@ impl LinkError {
     }
 }
 
-/// What the kernel says about one link.
+/// A network interface as reported by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its index, unique in its namespace.
+    /// Interface index, unique within the namespace.
     pub index: u32,
-    /// Its name.
     pub name: String,
-    /// Index of the bridge it is a port of.
+    /// Index of the bridge that this link is a port of, if any.
     pub controller: Option<u32>,
-    /// Largest packet in bytes.
+    /// MTU in bytes.
     pub mtu: u32,
-    /// Its Ethernet address.
     pub mac: Option<Mac>,
-    /// Whether it is administratively up.
+    /// Whether the link is administratively up.
     pub up: bool,
-    /// Its free-form alias.
+    /// Free-form interface alias (`IFLA_IFALIAS`).
     pub alias: Option<String>,
-    /// What a tunnel was made with.
+    /// VXLAN settings, if this is a VXLAN link.
     pub tunnel: Option<Tunnel>,
 }
 
-/// The settings of a VXLAN link that cannot be changed after it was made.
+/// The settings of a VXLAN link that cannot be changed after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Network identifier.
+    /// VXLAN network identifier.
     pub vni: u32,
-    /// UDP port.
+    /// UDP port of the VXLAN traffic.
     pub port: u16,
-    /// The underlay address it sends from.
+    /// Underlay source address of the VXLAN packets.
     pub local: Option<Ipv4Addr>,
-    /// Whether it learns where addresses are from what it receives.
+    /// Whether the link learns FDB entries from received packets.
     pub learning: bool,
 }
 
 impl Netlink {
-    /// Opens a connection in the calling thread's namespace. Needs a tokio runtime.
+    /// Opens a netlink connection in the calling thread's network namespace. Requires a tokio runtime.
     pub fn open() -> Result<Self, LinkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Connect)?;
         tokio::spawn(connection);
         Ok(Self { handle })
     }
 
-    /// Opens a connection in another namespace. Needs a tokio runtime.
+    /// Opens a netlink connection in the given network namespace. Requires a tokio runtime.
     pub fn open_in(namespace: &NetNs) -> Result<Self, LinkError> {
         let runtime = tokio::runtime::Handle::current();
         namespace.run(move || {
@@ -126,7 +118,7 @@ impl Netlink {
         }
     }
 
-    /// Looks up a link that must be there.
+    /// Looks up a link by name, and fails if it doesn't exist.
     pub async fn get(&self, name: &str) -> Result<Link, LinkError> {
         self.find(name).await?.ok_or_else(|| LinkError::Missing { link: name.to_owned() })
     }
@@ -152,12 +144,12 @@ impl Netlink {
         Ok(messages.into_iter().filter(is_bridge).map(|message| decode_link(message).name).collect())
     }
 
-    /// Creates a link; an error if the name is taken.
+    /// Creates a link. Fails if the name is already in use.
     pub async fn create(&self, name: &str, message: LinkMessage) -> Result<(), LinkError> {
         self.handle.link().add(message).execute().await.map_err(LinkError::of("create", name))
     }
 
-    /// Changes a link; `operation` is for the error.
+    /// Modifies a link. `operation` is the verb phrase for the error message.
     pub async fn change(
         &self,
         operation: &'static str,
@@ -167,7 +159,7 @@ impl Netlink {
         self.handle.link().change(message).execute().await.map_err(LinkError::of(operation, name))
     }
 
-    /// Deletes a link if it is there; says whether it was.
+    /// Deletes a link. Returns whether it existed.
     pub async fn delete(&self, name: &str) -> Result<bool, LinkError> {
         let Some(link) = self.find(name).await? else { return Ok(false) };
         match self.handle.link().del(link.index).execute().await {
@@ -187,20 +179,20 @@ impl Netlink {
         Ok(self.address_messages(link).await?.iter().filter_map(decode_address).collect())
     }
 
-    /// Adds an address to a link; having it already is success.
+    /// Adds an address to a link. Succeeds if the link already has it.
     pub async fn add_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         let request = self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
         there(request.execute().await).map_err(LinkError::of("add an address to", &link.name))
     }
 
-    /// Sends everything by way of a neighbour for which there is no other route; having such a route already is success.
+    /// Adds a default route via `gateway`. Succeeds if a default route already exists.
     pub async fn add_default_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
         let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
         let added = there(self.handle.route().add(route).execute().await);
-        added.map_err(LinkError::of("add a default route through", &gateway.to_string()))
+        added.map_err(LinkError::of("add a default route via", &gateway.to_string()))
     }
 
-    /// The main table's routes: where packets go, and by which link.
+    /// Lists the routes of the main table as pairs of destination and output link index.
     pub(crate) async fn routes(&self) -> Result<Vec<(Ipv4Net, u32)>, LinkError> {
         let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let answers = self.handle.route().get(all).execute();
@@ -213,7 +205,7 @@ impl Netlink {
             .collect())
     }
 
-    /// Sends what a rule names by one route, which has a table of its own. May be repeated.
+    /// Adds a route to `table`, and a routing rule that sends matching packets to that table. Idempotent.
     pub(crate) async fn lead(
         &self,
         what: Vec<RuleAttribute>,
@@ -227,12 +219,12 @@ impl Netlink {
         there(rule.execute().await).map_err(LinkError::of("add a rule for table", &table.to_string()))
     }
 
-    /// Takes an address off a link; not having it is success.
+    /// Removes an address from a link. Succeeds if the link doesn't have it.
     pub async fn drop_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
         for message in self.address_messages(link).await? {
             if decode_address(&message) == Some(address) {
                 let request = self.handle.address().del(message);
-                request.execute().await.map_err(LinkError::of("take an address off", &link.name))?;
+                request.execute().await.map_err(LinkError::of("remove an address from", &link.name))?;
             }
         }
         Ok(())
@@ -244,17 +236,14 @@ impl Netlink {
     }
 }
 
-/// Lets a namespace have an address for itself, on its loopback link.
-///
-/// # Errors
-/// When the link can't be reached or changed.
+/// Adds an address to the loopback link of a network namespace.
 pub async fn add_own_address(namespace: &NetNs, address: Ipv4Addr) -> Result<(), LinkError> {
     let inside = Netlink::open_in(namespace)?;
     let link = inside.get("lo").await?;
     inside.add_address(&link, Ipv4Net::from(address)).await
 }
 
-/// The result of adding something: having it already is success.
+/// Treats `EEXIST` as success.
 fn there(added: Result<(), Error>) -> Result<(), Error> {
     match added {
         Err(cause) if errno(&cause) != Some(libc::EEXIST) => Err(cause),
@@ -262,7 +251,7 @@ fn there(added: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// The kernel's error number in a netlink answer.
+/// Extracts the errno from a netlink error response.
 pub(crate) fn errno(error: &Error) -> Option<i32> {
     match error {
         Error::NetlinkError(answer) => answer.code.map(|code| -code.get()),
@@ -315,7 +304,8 @@ fn decode_tunnel(info: LinkInfo) -> Option<Tunnel> {
     Some(tunnel)
 }
 
-/// `None`: it leads nowhere, or is for everything else.
+/// Returns a route's destination and output link, or `None` for default routes and routes without an output
+/// link.
 fn decode_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
     let (mut to, mut link) = (None, None);
     for attribute in &message.attributes {

@@ -1,9 +1,8 @@
-//! Network namespaces: opening, making and running code in one.
+//! Opens and creates network namespaces, and runs code in them.
 //!
-//! Joining a namespace changes the calling *thread* only, so all of it happens on short-lived threads:
-//! a thread of the async runtime never leaves the namespace it was started in. A socket belongs to the
-//! namespace it was made in for ever, which is why a netlink connection opened on such a thread can be
-//! used from anywhere afterwards.
+//! setns(2) affects only the calling *thread*, so namespaces are entered on short-lived threads, and threads
+//! of the async runtime never leave theirs. A socket stays in the namespace where it was created, so a
+//! netlink connection opened on such a thread can be used from any thread afterwards.
 
 use std::fs::File;
 use std::io;
@@ -19,42 +18,37 @@ pub struct NetNs {
     fd: OwnedFd,
 }
 
-/// Why a namespace could not be opened, made or joined.
+/// An error while opening, creating or entering a network namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum NetNsError {
-    /// The namespace's file could not be opened.
-    #[error("open network namespace {path}")]
+    #[error("failed to open network namespace {path}")]
     Open {
-        /// The file.
         path: PathBuf,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The namespace could not be made (needs `CAP_SYS_ADMIN`).
-    #[error("make a network namespace")]
+    /// The namespace could not be created (requires `CAP_SYS_ADMIN`).
+    #[error("failed to create a network namespace")]
     Make(#[source] io::Error),
-    /// A thread could not join the namespace.
-    #[error("join a network namespace")]
+    #[error("failed to enter a network namespace")]
     Join(#[source] io::Error),
-    /// No thread could be started.
-    #[error("start a thread for a network namespace")]
+    #[error("failed to spawn a thread to enter a network namespace")]
     Thread(#[source] io::Error),
 }
 
 impl NetNs {
-    /// The calling thread's own namespace.
+    /// Opens the calling thread's network namespace.
     pub fn current() -> Result<Self, NetNsError> {
         Self::open(Path::new("/proc/thread-self/ns/net"))
     }
 
-    /// The namespace a file stands for, such as a pin below `/run/netns`.
+    /// Opens a network namespace file, such as a bind mount under `/run/netns`.
     pub fn open(path: &Path) -> Result<Self, NetNsError> {
         let file = File::open(path).map_err(|cause| NetNsError::Open { path: path.to_owned(), cause })?;
         Ok(Self { fd: file.into() })
     }
 
-    /// A new, empty namespace.
+    /// Creates an empty network namespace.
     pub fn create() -> Result<Self, NetNsError> {
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).map_err(|e| NetNsError::Make(e.into()))?;
@@ -62,13 +56,13 @@ impl NetNs {
         })
     }
 
-    /// Another handle on the same namespace.
+    /// Duplicates the handle to the namespace.
     pub fn try_clone(&self) -> Result<Self, NetNsError> {
         let fd = self.fd.try_clone().map_err(NetNsError::Join)?;
         Ok(Self { fd })
     }
 
-    /// Runs `work` on a thread of its own inside the namespace and waits for it.
+    /// Runs `work` on a new thread inside the namespace and waits for the result.
     ///
     /// Needs `CAP_SYS_ADMIN` in the user namespace that owns the network namespace; root of the parent user
     /// namespace has it.
@@ -91,13 +85,13 @@ impl AsFd for NetNs {
 }
 
 impl From<OwnedFd> for NetNs {
-    /// Takes a descriptor of a namespace, such as one received over a socket.
+    /// Wraps a namespace file descriptor, such as one received over a socket.
     fn from(fd: OwnedFd) -> Self {
         Self { fd }
     }
 }
 
-/// Runs `work` on a thread of its own, which may leave its namespaces because it ends there.
+/// Runs `work` on a new thread. The thread exits afterwards, so `work` is free to change its namespaces.
 fn on_thread<T: Send>(work: impl FnOnce() -> Result<T, NetNsError> + Send) -> Result<T, NetNsError> {
     thread::scope(|scope| {
         let worker = thread::Builder::new()

@@ -1,4 +1,5 @@
-//! A node's network as a whole: made once when the agent starts, then handed to everything else here.
+//! Sets up a node's network when the agent starts. The other modules operate on the resulting
+//! [`NodeNetwork`].
 
 use crate::bridge::{self, BRIDGE, BridgeSpec, Role, VOID};
 use crate::vxlan::{self, TUNNEL, TunnelSpec};
@@ -18,50 +19,52 @@ use crate::netlink::{Link, LinkError, Netlink};
 use crate::netns::NetNs;
 use crate::sys::PacketSocket;
 
-/// What new namespaces' own tables of TCP connections have, in entries of 8 bytes. More connections than that share them.
+/// Number of 8-byte buckets in each new network namespace's TCP connection hash table. It doesn't limit the
+/// number of connections.
 const CONNECTIONS: &str = "16384";
 
-/// The largest packet that every IPv4 host can take, in bytes (RFC 791): there is no smaller limit for containers.
+/// Minimum container MTU in bytes: the packet size that every IPv4 host must accept (RFC 791).
 pub const MTU_MIN: u32 = 576;
 
-/// Packets between nodes must have room for those of containers, and for what is added.
+/// Minimum underlay MTU: the minimum container MTU plus the VXLAN and WireGuard overhead.
 const UNDERLAY_MTU_MIN: u32 = MTU_MIN + vxlan::OVERHEAD_BYTES + WIREGUARD_OVERHEAD_BYTES;
 
-/// What a node's network is made from.
+/// The configuration of a node's network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeSpec {
     /// The node's own address on the overlay, with the whole cluster's prefix.
     pub overlay: Ipv4Net,
-    /// The address at which containers ask for names. Each node has it, for its own containers.
+    /// Address of the DNS resolver for containers. Every node serves its own containers on this address.
     pub resolver: Ipv4Addr,
-    /// The range of the addresses that stand for several tasks ([`crate::service`]).
+    /// The service IP range ([`crate::service`]).
     pub services: Ipv4Net,
-    /// The node's address on the network between the nodes; some link must have it.
+    /// The node's address on the network between the nodes. It must be assigned to one of the node's links.
     pub underlay: Ipv4Addr,
     /// VXLAN network identifier of the cluster.
     pub vni: u32,
     /// VXLAN's UDP port.
     pub port: u16,
-    /// Whether what nodes send each other for their containers is encrypted ([`crate::encryption`]).
+    /// Whether container traffic between nodes is encrypted ([`crate::encryption`]).
     pub is_encrypted: bool,
 }
 
-/// A node's network, ready for instances. Open it in the namespace it belongs to.
+/// A handle to a node's configured network. Open it in the network namespace it belongs to.
 #[derive(Debug)]
 pub struct NodeNetwork {
     netlink: Netlink,
     namespace: NetNs,
     spec: NodeSpec,
-    /// The largest packet between containers that the network between the nodes lets this one take, in bytes.
+    /// The largest overlay MTU that this node's underlay allows, in bytes.
     pub(crate) largest_mtu: u32,
-    /// The largest packet that containers send each other now, in bytes: one that every node of the cluster can take.
+    /// The current overlay MTU in bytes, which every node in the cluster supports.
     pub(crate) mtu: AtomicU32,
     links: NodeLinks,
-    /// Kept open, because opening and closing one takes longer than what it is for.
+    /// Packet socket for sending frames. Kept open because opening and closing one takes longer than a send.
     sender: PacketSocket,
-    /// Tasks whose frames are relayed to where they went; told to end when a task comes back.
+    /// Cancellation flags of the active relays, by task address. A flag is set when its task migrates back.
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, Arc<AtomicBool>>>,
-    /// What the tunnel's table says: the node that has each address. Locked while the kernel's tables are changed.
+    /// In-memory copy of the tunnel's FDB: the node of each remote address. Locked while the kernel's tables
+    /// are updated.
     pub(crate) elsewhere: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
 }
 
@@ -76,50 +79,46 @@ struct NodeLinks {
     ask_tail: u32,
 }
 
-/// Why a node's network could not be made.
+/// An error while setting up a node's network.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// No link has the underlay address.
-    #[error("no link of this machine has the underlay address {0}")]
+    #[error("underlay address {0} is not assigned to any link on this machine")]
     NoUnderlay(Ipv4Addr),
-    /// The underlay's packets are too small to carry ours.
+    /// The underlay MTU is too small to carry encapsulated container packets.
     #[error("MTU {mtu} of {link} is too small for VXLAN")]
     SmallUnderlay {
-        /// The underlay's link.
         link: String,
-        /// Its MTU in bytes.
         mtu: u32,
     },
-    /// Something else on this machine uses addresses of the cluster.
+    /// An existing route on this machine overlaps with an address range of the cluster.
     #[error(
-        "this machine sends {route} through {link}, but the cluster uses {range}: remove that network, or begin a cluster with \
-         another `cluster_cidr`"
+        "route {route} on {link} conflicts with the cluster range {range}: remove that network, or create the cluster with \
+        a different `cluster_cidr`"
     )]
     Taken {
-        /// The cluster's range.
         range: Ipv4Net,
-        /// What the machine has.
+        /// Destination of the conflicting route.
         route: Ipv4Net,
-        /// The link where it leads.
+        /// Output link of the conflicting route.
         link: String,
     },
-    /// No socket for announcements (needs `CAP_NET_RAW`).
-    #[error("open a packet socket")]
+    /// The packet socket for sending frames could not be opened (requires `CAP_NET_RAW`).
+    #[error("failed to open a packet socket")]
     Sender(#[source] io::Error),
-    /// A link could not be made as wanted.
+    /// A link could not be created or configured.
     #[error(transparent)]
     Link(#[from] LinkError),
 }
 
 impl NodeNetwork {
-    /// Makes the node's bridges, tunnel and hold port in the calling thread's network namespace. What is
-    /// there already and right stays untouched: containers do not notice an agent's restart.
+    /// Sets up the node's bridges, tunnel and capture ports in the calling thread's network namespace. Links
+    /// that are already correct are left untouched, so containers don't notice an agent restart.
     pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeError> {
         let namespace = NetNs::current().map_err(LinkError::from)?;
         Self::ensure_in(namespace, spec).await
     }
 
-    /// The same in another namespace.
+    /// Like [`Self::ensure`], but in the given network namespace.
     pub async fn ensure_in(namespace: NetNs, spec: NodeSpec) -> Result<Self, NodeError> {
         let netlink = Netlink::open_in(&namespace)?;
         if netlink.find(BRIDGE).await?.is_none() {
@@ -138,7 +137,7 @@ impl NodeNetwork {
         Ok(network)
     }
 
-    /// Deletes everything of ours in the namespace, instances' links included.
+    /// Deletes all of Dray's links in the namespace, including those of instances.
     pub async fn remove(&self) -> Result<(), LinkError> {
         for link in self.netlink.list().await? {
             if is_ours(&link.name) {
@@ -148,17 +147,16 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// What it was made from.
     pub fn spec(&self) -> &NodeSpec {
         &self.spec
     }
 
-    /// Largest packet between containers, in bytes.
+    /// The current overlay MTU in bytes.
     pub fn mtu(&self) -> u32 {
         self.mtu.load(Ordering::Relaxed)
     }
 
-    /// The namespace the network is in.
+    /// The node's network namespace.
     pub fn namespace(&self) -> &NetNs {
         &self.namespace
     }
@@ -183,28 +181,29 @@ impl NodeNetwork {
         self.links.tunnel
     }
 
-    /// The port of the bridge that frames of frozen instances are sent to.
+    /// Index of the bridge port that receives frames addressed to frozen instances.
     pub(crate) fn hold_port(&self) -> u32 {
         self.links.hold
     }
 
-    /// The link where frames sent to the hold port come out.
+    /// Index of the link on which frames for frozen instances are captured.
     pub(crate) fn hold_tail(&self) -> u32 {
         self.links.hold_tail
     }
 
-    /// The link where frames come out that nobody takes.
+    /// Index of the link on which frames without a forwarding entry are captured.
     pub(crate) fn ask_tail(&self) -> u32 {
         self.links.ask_tail
     }
 }
 
-/// Settings of the kernel for the node's namespace. None is vital: a kernel that doesn't have one does without.
+/// Sets the sysctls of the node's namespace. None is essential, so those that the kernel lacks are skipped.
 fn settle(has_others: bool) {
     separate_connections();
-    // Containers use IPv4 alone. Whoever sends a router's advertisement is heard by nobody.
+    // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements from them.
     set(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
-    // What is sent from port to port needn't pass the rules for IP, which takes time. Other bridges may count on them.
+    // Passing bridged frames through the IP rules costs time and isn't needed, but other bridges may rely on
+    // it.
     if !has_others {
         for rules in ["iptables", "ip6tables", "arptables"] {
             set(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
@@ -212,19 +211,19 @@ fn settle(has_others: bool) {
     }
 }
 
-/// Writes a setting of the calling thread's namespace (sysctl(8)).
+/// Writes a sysctl in the calling thread's network namespace, ignoring errors.
 pub(crate) fn set(name: &str, value: &str) {
     let _ = fs::write(format!("/proc/sys/{name}"), value);
 }
 
-/// Gives each network namespace that is made from here on a table of TCP connections of its own, unless somebody has chosen
-/// otherwise (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The machine's table grows with its memory, and
-/// whoever lists the connections of one namespace has the kernel go through all of it: 2 to 3 ms with 24 GiB, four times while
-/// a task is frozen.
+/// Gives each new network namespace its own TCP connection hash table, unless the sysctl is already set
+/// (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The global table grows with the
+/// machine's memory, and listing one namespace's connections scans all of it. With 24 GiB that takes 2 to 3
+/// ms, and it happens four times during a freeze.
 fn separate_connections() {
     let setting = "/proc/sys/net/ipv4/tcp_child_ehash_entries";
     if fs::read_to_string(setting).is_ok_and(|entries| entries.trim() == "0") {
-        // Without it moves take longer, and that is all.
+        // A failure only makes migrations slower.
         let _ = fs::write(setting, CONNECTIONS);
     }
 }
@@ -234,8 +233,8 @@ fn is_ours(name: &str) -> bool {
     fixed.contains(&name) || name.starts_with(HOST_END_PREFIX) && name.len() == 15
 }
 
-/// Refuses ranges of which the machine sends a part elsewhere. A wider route may have them as its part: the cluster's ranges come
-/// before it.
+/// Fails if an existing route lies within one of the cluster's ranges. Wider routes are fine, because the
+/// cluster's more specific routes take precedence.
 async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeError> {
     for (route, link) in netlink.routes().await? {
         if let Some(range) = ranges.into_iter().find(|range| range.contains(&route)) {
@@ -247,18 +246,18 @@ async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), Nod
     Ok(())
 }
 
-/// The largest packet between containers that a node with this underlay address can take, in bytes.
+/// Returns the largest overlay MTU that a node with this underlay address supports, in bytes.
 pub async fn overlay_mtu(underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeError> {
     largest_packet(&Netlink::open()?, underlay, is_encrypted).await
 }
 
-/// What the network between the nodes takes, less what is added to each packet.
+/// Returns the underlay MTU minus the encapsulation overhead.
 async fn largest_packet(netlink: &Netlink, underlay: Ipv4Addr, is_encrypted: bool) -> Result<u32, NodeError> {
     let added = if is_encrypted { WIREGUARD_OVERHEAD_BYTES } else { 0 } + vxlan::OVERHEAD_BYTES;
     Ok(underlay_mtu(netlink, underlay).await? - added)
 }
 
-/// Packet size of the link with the underlay address.
+/// Returns the MTU of the link that has the underlay address.
 pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeError> {
     for link in netlink.list().await? {
         let addresses = netlink.addresses(&link).await?;
@@ -297,8 +296,9 @@ async fn ensure_links(netlink: &Netlink, spec: &NodeSpec, mtu: u32) -> Result<No
     })
 }
 
-/// A port of the bridge whose frames go to sockets of ours. It is one end of a veth pair; the other, its tail, is up, for capturing,
-/// but a port of the void, so that nobody answers what comes out of it.
+/// Ensures a bridge port whose frames Dray captures with packet sockets. The port is one end of a veth pair.
+/// Its peer is up, for capturing, but attached to `dray-void`, so that the node's network stack doesn't
+/// respond to the frames.
 async fn ensure_outlet(
     netlink: &Netlink,
     [port, tail]: [&str; 2],
@@ -318,20 +318,20 @@ async fn ensure_outlet(
     Ok((port, tail))
 }
 
-/// The link that encrypts.
+/// Name of the WireGuard link.
 pub(crate) const ENCRYPTING: &str = "dray-wg";
 
-/// Bytes that encryption adds to a packet. WireGuard's own default counts the same.
+/// Bytes that WireGuard adds to a packet, as assumed by its own default MTU.
 pub(crate) const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
 
-/// The bridge's port that receives what nobody takes.
+/// The bridge port that receives frames without a forwarding entry.
 pub const ASK: &str = "dray-ask";
 
-/// The link where it comes out.
+/// The veth peer of [`ASK`], where those frames are captured.
 pub const ASK_TAIL: &str = "dray-asked";
 
-/// The bridge's port that frames of frozen instances are sent to.
+/// The bridge port that receives frames addressed to frozen instances.
 pub const HOLD: &str = "dray-hold";
 
-/// The link where they come out.
+/// The veth peer of [`HOLD`], where those frames are captured.
 pub const HOLD_TAIL: &str = "dray-held";

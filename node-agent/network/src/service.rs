@@ -1,15 +1,15 @@
-//! Service addresses: one address for all tasks of a workload that are ready.
+//! Service IPs: one virtual address for all ready tasks of a workload.
 //!
-//! The task is chosen when a program *connects*: a small BPF program of the containers' cgroup replaces the service's address by the
-//! task's. From then on the socket holds the task's own address. So nothing is translated packet by packet, and there is nothing that
-//! a move could lose.
+//! The backend task is chosen at *connect* time: a small BPF program attached to the containers' cgroup
+//! replaces the service IP with the task's address. From then on the socket holds the task's own address, so
+//! there is no per-packet NAT and no state that a migration could lose.
 //!
 //! ```text
-//!   connect(10.89.0.5:80) --program--> connect(10.88.0.17:80)
-//!   sendto(10.89.0.5:53)  --program--> sendto(10.88.0.17:53), and back: recvfrom() says 10.89.0.5:53
+//!   connect(10.89.0.5:80) --BPF--> connect(10.88.0.17:80)
+//!   sendto(10.89.0.5:53)  --BPF--> sendto(10.88.0.17:53), and recvfrom() reports 10.89.0.5:53
 //! ```
 //!
-//! The programs stay when the agent ends, with what they know. The next agent replaces them.
+//! The BPF programs and their maps outlive the agent. The next agent replaces them.
 
 mod program;
 
@@ -25,49 +25,49 @@ use ipnet::Ipv4Net;
 use dray_linux::bpf::{self, Kind, Map};
 use program::{Chooser, HOOKS};
 
-/// Most service addresses and most tasks behind them.
+/// Capacities of the BPF maps for service IPs and for their backends.
 const SERVICES_MAX: u32 = 1 << 16;
 const TASKS_MAX: u32 = 1 << 20;
-/// How many sockets may wait for answers of a service that they sent datagrams to. What is forgotten of the others is only by which
-/// address they asked.
+/// Capacity of the LRU map that translates the source of UDP replies back to the service IP. An evicted
+/// socket loses only that translation.
 const ASKED_MAX: u32 = 1 << 16;
 
-/// How many groups the clients of a sticky service form, for each of its tasks.
+/// Number of client hash buckets per task for a service with session affinity.
 const GROUPS_PER_TASK: usize = 16;
 
-/// Whom a service address stands for.
+/// The backends of a service IP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
-    /// The tasks that are ready. Without one, connections are refused.
+    /// The ready tasks. If there are none, connections are refused.
     pub tasks: Vec<Ipv4Addr>,
-    /// Whether a client gets the same task each time, as long as that one is ready.
+    /// Session affinity: whether a client always gets the same task while that task is ready.
     pub sticky: bool,
 }
 
-/// Service addresses can't be used.
+/// A BPF operation for service IPs failed.
 #[derive(Debug, thiserror::Error)]
-#[error("{operation} for service addresses")]
+#[error("failed to {operation} for service IPs")]
 pub struct ServiceError {
     operation: &'static str,
     #[source]
     cause: io::Error,
 }
 
-/// The service addresses that this node's containers can connect to.
+/// The service IPs that this node's containers can connect to, backed by BPF maps.
 #[derive(Debug)]
 pub struct Services {
     maps: Maps,
     known: BTreeMap<Ipv4Addr, Known>,
 }
 
-/// What the programs look things up in.
+/// The maps that the BPF programs use.
 #[derive(Debug)]
 struct Maps {
-    /// By service address: how many places there are, their generation, and whether it is sticky.
+    /// Maps a service IP to its backend count, generation and session affinity flag.
     services: Map,
-    /// By service address, generation and place: a task.
+    /// Maps (service IP, generation, backend index) to a task address.
     places: Map,
-    /// By socket, and task and port that it sent to: the service that it asked.
+    /// Maps (socket cookie, task address, port) to the service IP that the socket originally addressed.
     asked: Map,
 }
 
@@ -79,7 +79,7 @@ struct Known {
 }
 
 impl Services {
-    /// Makes a table that nobody uses yet.
+    /// Creates an empty service table that isn't attached to any cgroup yet.
     pub fn new() -> Result<Services, ServiceError> {
         let make = || {
             Ok(Maps {
@@ -88,12 +88,12 @@ impl Services {
                 asked: Map::new(Kind::Recent, 16, 4, ASKED_MAX)?,
             })
         };
-        let maps = make().map_err(|cause| ServiceError { operation: "make a BPF map", cause })?;
+        let maps = make().map_err(|cause| ServiceError { operation: "create a BPF map", cause })?;
         Ok(Services { maps, known: BTreeMap::new() })
     }
 
-    /// Has the sockets of a cgroup (version 2), and of all below it, use this table instead of any earlier one. `range` is that of all
-    /// service addresses. DNS queries to 127.0.0.11 go to `resolver`.
+    /// Attaches the BPF programs to a cgroup v2 and its descendants, replacing any earlier ones. `range` is
+    /// the service IP range. DNS queries to 127.0.0.11 are redirected to `resolver`.
     pub fn attach(&self, cgroup: &Path, range: Ipv4Net, resolver: Ipv4Addr) -> Result<(), ServiceError> {
         let attach = || {
             let cgroup = File::open(cgroup)?;
@@ -107,9 +107,9 @@ impl Services {
         attach().map_err(|cause| ServiceError { operation: "load a BPF program", cause })
     }
 
-    /// Says whom each service address stands for from now on. Connections that exist stay as they are.
+    /// Replaces all service IPs and their backends. Existing connections are unaffected.
     pub fn replace(&mut self, wanted: &BTreeMap<Ipv4Addr, Service>) -> Result<(), ServiceError> {
-        let failed = |cause| ServiceError { operation: "write a BPF map", cause };
+        let failed = |cause| ServiceError { operation: "update a BPF map", cause };
         let gone: Vec<Ipv4Addr> =
             self.known.keys().filter(|address| !wanted.contains_key(address)).copied().collect();
         gone.into_iter().try_for_each(|address| self.forget(address)).map_err(failed)?;
@@ -121,7 +121,8 @@ impl Services {
         Ok(())
     }
 
-    /// First the new places, then the entry that leads to them, so that there is always somebody to connect to.
+    /// Writes the new backends before the service entry that refers to them, so that a lookup always finds a
+    /// backend.
     fn put(&mut self, address: Ipv4Addr, service: &Service) -> io::Result<()> {
         let places = places(service);
         let count = u32::try_from(places.len()).map_err(io::Error::other)?;
@@ -152,13 +153,14 @@ impl Services {
     }
 }
 
-/// An address as it is in memory, and as the programs read it.
+/// Converts an address to the network-byte-order `u32` that the BPF programs read.
 fn number(address: Ipv4Addr) -> u32 {
     u32::from_ne_bytes(address.octets())
 }
 
-/// The tasks that the programs choose from, by place. For a sticky service each place is a group of clients. A group keeps its task
-/// when others come and go: it belongs to the task that has the highest number of all for it (rendezvous hashing).
+/// Returns the backend table that connections are distributed over. With session affinity, each entry is a
+/// hash bucket of clients, assigned to the task with the highest hash for that bucket (rendezvous hashing). A
+/// bucket thus keeps its task when other tasks are removed.
 pub(crate) fn places(service: &Service) -> Vec<Ipv4Addr> {
     if !service.sticky {
         return service.tasks.clone();
@@ -168,7 +170,7 @@ pub(crate) fn places(service: &Service) -> Vec<Ipv4Addr> {
     (0..groups).filter_map(of_group).collect()
 }
 
-/// A number that is the same on all nodes and looks like chance (the finalizer of MurmurHash3).
+/// Hashes a bucket and a task identically on all nodes (the MurmurHash3 finalizer).
 fn mix(group: u64, task: Ipv4Addr) -> u64 {
     let mut number = group << 32 | u64::from(u32::from(task));
     for factor in [0xff51_afd7_ed55_8ccd_u64, 0xc4ce_b9fe_1a85_ec53] {
@@ -189,7 +191,7 @@ mod tests {
         let (before, after) = (of(&[1, 2, 3, 4]), of(&[1, 2, 4]));
         assert_eq!((before.len(), after.len()), (256, 256));
         let moved = before.iter().zip(&after).filter(|(before, after)| before != after);
-        assert!(moved.clone().all(|(before, _)| *before == task(3)), "only its own clients go to others");
-        assert!((40..90).contains(&moved.count()), "it had about a quarter of them");
+        assert!(moved.clone().all(|(before, _)| *before == task(3)), "only the removed task's buckets may be reassigned");
+        assert!((40..90).contains(&moved.count()), "the removed task should own about a quarter of the buckets");
     }
 }

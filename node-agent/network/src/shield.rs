@@ -1,14 +1,14 @@
-//! The packet shield of an instance: while it is up, nothing reaches or leaves the container.
+//! An instance's ingress block: while it is on, no packet reaches the container, and none leaves it either.
 //!
 //! ```text
-//!   up:   host end is a port of dray-void, which is down     (also: a new pair, and a dead agent's)
-//!   down: host end is a port of dray0, and the task's MAC points at it
+//!   on:  host end is a port of dray-void, which is down   (also the state of a new veth pair)
+//!   off: host end is a port of dray0, and the task's MAC points at it
 //! ```
 //!
-//! The shield is where the host end is attached, so it lives in the kernel: it survives the agent and can
-//! be asked for. A restored namespace that has no sockets yet would answer its peers with a reset; behind
-//! the shield it never hears them. As a port of a bridge that is down, a shielded host end also gives
-//! nothing to the node's own network stack, which could answer ARP and IPv6 by itself.
+//! The block consists only of which bridge the host end is attached to, so it is kernel state: it survives
+//! the agent and can be queried. It keeps a restored namespace that has no sockets yet from answering its
+//! peers with a reset. A port of a bridge that is down also passes nothing to the node's own network stack,
+//! which could otherwise respond to ARP and IPv6.
 
 use std::net::Ipv4Addr;
 
@@ -17,30 +17,32 @@ use crate::bridge::{self, Role};
 use crate::netlink::{Link, LinkError};
 use crate::node::NodeNetwork;
 
-/// Whether packets pass.
+/// Whether an instance's network traffic is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shield {
-    /// Nothing passes.
+    /// Traffic is blocked in both directions.
     Up,
-    /// Everything passes.
+    /// Traffic flows normally.
     Down,
 }
 
 impl Shield {
-    /// The shield of a host end on a node whose bridge has this index.
+    /// Derives the block state from the bridge that a host end is attached to. `bridge` is the index of
+    /// `dray0`.
     pub(crate) fn of(host_end: &Link, bridge: u32) -> Self {
         if host_end.controller == Some(bridge) { Self::Down } else { Self::Up }
     }
 }
 
 impl NodeNetwork {
-    /// Cuts an instance off. Frames for it are lost unless they are kept ([`crate::hold`]).
+    /// Blocks all traffic to and from an instance. Frames for it are dropped unless they are buffered
+    /// ([`crate::hold`]).
     pub async fn raise_shield(&self, instance: &str) -> Result<(), LinkError> {
         let link = self.netlink().get(&host_end_name(instance)).await?;
         bridge::attach(self.netlink(), &link, self.void()).await
     }
 
-    /// Connects an instance whose task has this address, and makes this node the place its MAC points at.
+    /// Unblocks an instance's traffic and points the MAC of its task's `address` at the instance.
     pub async fn lower_shield(&self, instance: &str, address: Ipv4Addr) -> Result<(), LinkError> {
         self.end_relay(address).await;
         let link = self.netlink().get(&host_end_name(instance)).await?;
@@ -49,7 +51,7 @@ impl NodeNetwork {
         self.steer(Mac::of(address), link.index, &link.name).await
     }
 
-    /// Whether an instance is cut off; `None` if it has no host end.
+    /// Returns whether an instance's traffic is blocked, or `None` if it has no veth pair.
     pub async fn shield(&self, instance: &str) -> Result<Option<Shield>, LinkError> {
         let link = self.netlink().find(&host_end_name(instance)).await?;
         Ok(link.map(|link| Shield::of(&link, self.bridge())))

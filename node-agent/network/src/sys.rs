@@ -1,8 +1,8 @@
-//! Packet sockets (packet(7)): sending a frame out of a link as it is, and keeping the frames that arrive.
+//! Packet sockets (packet(7)) for sending raw frames on a link and buffering received ones.
 //!
-//! Every frame is preceded by a `virtio_net_hdr`, in both directions: frames between containers are often
-//! large segments with their checksums still to be filled in, and that header is what says so. Without it a
-//! frame kept and sent again would be dropped by its receiver.
+//! Every frame is preceded by a `virtio_net_hdr`, in both directions. Frames between containers are often
+//! large segments whose checksums are not filled in yet, and that header records this. Without it, the
+//! receiver would drop a frame that was buffered and resent.
 
 #![expect(unsafe_code, reason = "packet sockets and their options have no safe binding")]
 
@@ -20,13 +20,13 @@ use crate::address::Mac;
 /// Bytes of the `virtio_net_hdr` before each frame.
 pub(crate) const OFFLOAD_HEADER_BYTES: usize = 10;
 
-/// A frame can be a whole 64 KiB segment and its headers.
+/// Maximum frame size: a 64 KiB segment plus its headers.
 const LARGEST_FRAME_BYTES: usize = OFFLOAD_HEADER_BYTES + 128 + 65_536;
 
-/// Returns the whole frame to the socket (BPF's return value is a length).
+/// Socket filter return value that accepts the whole frame (the value is the number of bytes to keep).
 const ACCEPT: u32 = 0x0004_0000;
 
-/// `AF_PACKET` and `ETH_P_ALL` in the widths of a packet socket's address.
+/// `AF_PACKET` and `ETH_P_ALL`, in the integer types of `sockaddr_ll`.
 const FAMILY: libc::sa_family_t = 17;
 const EVERY_PROTOCOL: u16 = 3;
 
@@ -49,19 +49,19 @@ impl AsRawFd for PacketSocket {
 }
 
 impl PacketSocket {
-    /// A socket that only sends.
+    /// Opens a send-only packet socket.
     pub(crate) fn sender() -> io::Result<Self> {
         let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
         // SAFETY: socket(2) takes no pointers. Protocol 0 receives nothing.
         let fd = check(unsafe { libc::socket(libc::AF_PACKET, kind, 0) })?;
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor was just created and has no other owner.
         let socket = Self { fd: unsafe { OwnedFd::from_raw_fd(fd) } };
         socket.set(libc::SOL_PACKET, libc::PACKET_VNET_HDR, &1_i32)?;
         Ok(socket)
     }
 
-    /// A socket that keeps, from now on, the frames that come in through the link with this index, in a
-    /// buffer of the kernel of this size; only those for `mac`, if it is given. It sends too.
+    /// Opens a packet socket that queues frames arriving on `link` in a kernel buffer of `buffer_bytes`. If
+    /// `mac` is given, only frames addressed to it are queued. The socket can also send.
     pub(crate) fn keeper(link: u32, mac: Option<Mac>, buffer_bytes: i32) -> io::Result<Self> {
         let socket = Self::sender()?;
         socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &buffer_bytes)?;
@@ -69,25 +69,25 @@ impl PacketSocket {
         if let Some(mac) = mac {
             socket.filter(mac)?;
         }
-        // Last, so that nothing but what is wanted was ever received.
+        // Bind last, so that no frame is received before the filter is in place.
         let address = link_address(link)?;
-        // SAFETY: the address lives through the call and the length is its own.
+        // SAFETY: `address` outlives the call, and the length passed is its size.
         check(unsafe {
             libc::bind(socket.fd.as_raw_fd(), (&raw const address).cast(), length_of(&address))
         })?;
         Ok(socket)
     }
 
-    /// Lets a task wait until there is a frame. Needs a tokio runtime.
+    /// Registers the socket with tokio, so that callers can await frames. Requires a tokio runtime.
     pub(crate) fn watched(self) -> io::Result<AsyncFd<Self>> {
-        // SAFETY: the socket owns its descriptor, which is never exchanged, and lives as long as the value returned.
+        // SAFETY: the socket owns its descriptor, never replaces it, and lives as long as the returned value.
         Ok(unsafe { AsyncFd::register_with_interest(self, Interest::READABLE) }?)
     }
 
-    /// The next frame kept, with its offload header, or `None` if there is none now.
+    /// Returns the next queued frame with its offload header, or `None` if the queue is empty.
     pub(crate) fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut frame = vec![0_u8; LARGEST_FRAME_BYTES];
-        // SAFETY: the buffer is ours, initialized, and as long as said.
+        // SAFETY: `frame` is exclusively borrowed and initialized, and the length passed is its size.
         let got = unsafe { libc::recv(self.fd.as_raw_fd(), frame.as_mut_ptr().cast(), frame.len(), 0) };
         match usize::try_from(got) {
             Ok(length) => {
@@ -104,7 +104,7 @@ impl PacketSocket {
     /// Sends a frame, with its offload header in front, out of the link with this index.
     pub(crate) fn send(&self, link: u32, frame: &[u8]) -> io::Result<()> {
         let address = link_address(link)?;
-        // SAFETY: frame and address live through the call and the lengths are their own.
+        // SAFETY: `frame` and `address` outlive the call, and the lengths passed are their sizes.
         let sent = unsafe {
             libc::sendto(
                 self.fd.as_raw_fd(),
@@ -118,7 +118,7 @@ impl PacketSocket {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Frames that did not fit the buffer since the last call.
+    /// Returns the number of frames dropped since the last call because the buffer was full.
     pub(crate) fn dropped(&self) -> io::Result<u32> {
         let mut stats = MaybeUninit::<libc::tpacket_stats>::zeroed();
         let mut length = length_of(&stats);
@@ -136,7 +136,7 @@ impl PacketSocket {
         Ok(unsafe { stats.assume_init() }.tp_drops)
     }
 
-    /// Keeps what it has, and nothing more.
+    /// Stops queueing new frames. Frames that are already queued can still be read.
     pub(crate) fn stop_receiving(&self) -> io::Result<()> {
         self.attach(&mut [instruction(libc::BPF_RET | libc::BPF_K, 0, 0)])
     }
@@ -158,7 +158,7 @@ impl PacketSocket {
         self.attach(&mut program)
     }
 
-    /// Has the kernel decide by a program whether to keep a frame.
+    /// Attaches a classic BPF socket filter, which decides which frames are queued.
     fn attach(&self, program: &mut [libc::sock_filter]) -> io::Result<()> {
         let len = u16::try_from(program.len()).map_err(io::Error::other)?;
         let filter = libc::sock_fprog { len, filter: program.as_mut_ptr() };
@@ -167,7 +167,7 @@ impl PacketSocket {
 
     /// Sets a socket option. `T` must be the option's own C type.
     fn set<T>(&self, level: i32, option: i32, value: &T) -> io::Result<()> {
-        // SAFETY: value lives through the call and the length is its own; the kernel only reads it.
+        // SAFETY: `value` outlives the call, the length passed is its size, and the kernel only reads it.
         let done = unsafe {
             libc::setsockopt(self.fd.as_raw_fd(), level, option, (&raw const *value).cast(), length_of(value))
         };
@@ -182,7 +182,7 @@ fn instruction(code: u32, otherwise: u8, k: u32) -> libc::sock_filter {
 }
 
 fn link_address(link: u32) -> io::Result<libc::sockaddr_ll> {
-    // SAFETY: the structure is plain numbers; zero is valid for all of them.
+    // SAFETY: the structure contains only integers, for which zero is valid.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     address.sll_family = FAMILY;
     address.sll_protocol = EVERY_PROTOCOL.to_be();
@@ -190,7 +190,7 @@ fn link_address(link: u32) -> io::Result<libc::sockaddr_ll> {
     Ok(address)
 }
 
-/// A value's size in the type that socket calls take; all of ours are a few bytes.
+/// Returns the size of a value as a `socklen_t`. All values passed here are only a few bytes.
 fn length_of<T>(value: &T) -> libc::socklen_t {
     libc::socklen_t::try_from(size_of_val(value)).unwrap_or(libc::socklen_t::MAX)
 }
@@ -210,7 +210,7 @@ mod tests {
 
     const LOOPBACK: u32 = 1;
 
-    /// As the kernel wants it: no offloads, then addresses, a type, and one byte to know it by.
+    /// Builds a minimal frame: empty offload header, MAC addresses, EtherType, and one identifying byte.
     fn frame(number: u8) -> Vec<u8> {
         [[0; OFFLOAD_HEADER_BYTES + 12].as_slice(), &[0x88, 0xb5, number], &[0; 60]].concat()
     }
@@ -220,7 +220,7 @@ mod tests {
         frames.map(|frame| frame[OFFLOAD_HEADER_BYTES + 14]).collect()
     }
 
-    /// Else a container that sends all the time would never be done with what was kept of it.
+    /// Otherwise the buffer of a container that sends continuously would never drain.
     #[test]
     fn what_comes_after_the_stop_is_not_kept() {
         let work = || {

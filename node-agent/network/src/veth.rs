@@ -1,8 +1,8 @@
 //! The veth pair that connects an instance: its host end on the node, `eth0` in the container's namespace.
 //!
-//! A host end is named after its instance, carries the instance's id as its alias, and is made *shielded*:
-//! nothing reaches a new namespace until [`crate::shield`] says so. The container's network namespace
-//! belongs to the container's user namespace; root on the node has all capabilities there.
+//! A host end is named after its instance, has the instance id as its alias, and is created *blocked*:
+//! nothing reaches a new namespace until [`crate::shield`] unblocks it. The container's network namespace is
+//! owned by the container's user namespace, in which the node's root has all capabilities.
 
 use std::net::Ipv4Addr;
 
@@ -19,56 +19,50 @@ use crate::shield::Shield;
 /// Name of the link inside the container.
 pub const CONTAINER_END: &str = "eth0";
 
-/// What connects one instance.
+/// The desired state of an instance's veth pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VethSpec<'a> {
     /// The instance's id, `<task>@<epoch>`.
     pub instance: &'a str,
-    /// The task's address; its prefix is the cluster's.
+    /// The task's IP address. It gets the prefix length of the cluster's range.
     pub address: Ipv4Addr,
 }
 
-/// A host end found on the node.
+/// The host end of a veth pair found on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostEnd {
-    /// The link's name.
     pub link: String,
-    /// The instance it belongs to; `None` if its maker died between making and naming it.
+    /// The owning instance, or `None` if the agent died between creating the link and setting its alias.
     pub instance: Option<String>,
-    /// Whether packets pass.
     pub shield: Shield,
 }
 
-/// Why an instance could not be connected.
+/// An error while setting up an instance's veth pair.
 #[derive(Debug, thiserror::Error)]
 pub enum VethError {
-    /// The name that follows from the instance's id belongs to another instance.
+    /// The link name derived from the instance id is in use by another instance.
     #[error("link {link} belongs to instance {owner}, not to {instance}")]
     Taken {
-        /// The link.
         link: String,
-        /// Who has it.
         owner: String,
-        /// Who wants it.
         instance: String,
     },
-    /// A link could not be made as wanted.
+    /// A link could not be created or configured.
     #[error(transparent)]
     Link(#[from] LinkError),
 }
 
-/// What to do about an instance's pair.
+/// One change to an instance's veth pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PairStep {
     /// Delete a host end whose other end is not in the instance's namespace.
     Delete,
-    /// Make the pair.
     Create,
-    /// Write the instance's id on the host end.
+    /// Set the host end's alias to the instance id.
     Name,
 }
 
-/// Lists what to do about a pair of this instance. Pure.
+/// Lists the changes that bring an instance's veth pair to its desired state. Pure.
 fn plan_pair(
     spec: &VethSpec<'_>,
     host: Option<&Link>,
@@ -88,8 +82,8 @@ fn plan_pair(
 }
 
 impl NodeNetwork {
-    /// Connects an instance whose network namespace is `container`, with its address, MAC and default route
-    /// set and its links up. A new pair starts shielded; an existing one keeps its shield as it is.
+    /// Connects the network namespace `container` to the node, sets its address, MAC and default route, and
+    /// brings its links up. A new veth pair starts blocked; an existing one keeps its block state.
     pub async fn ensure_veth(&self, spec: &VethSpec<'_>, container: &NetNs) -> Result<(), VethError> {
         let name = host_end_name(spec.instance);
         container.run(settle_inside).map_err(LinkError::from)?;
@@ -102,17 +96,17 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Disconnects an instance; says whether it was connected.
+    /// Deletes an instance's veth pair. Returns whether it existed.
     pub async fn delete_veth(&self, instance: &str) -> Result<bool, LinkError> {
         self.netlink().delete(&host_end_name(instance)).await
     }
 
-    /// Deletes a host end that was found, also one without an instance; says whether it was there.
+    /// Deletes a veth pair by its host end, even if it has no instance. Returns whether it existed.
     pub async fn delete_host_end(&self, end: &HostEnd) -> Result<bool, LinkError> {
         self.netlink().delete(&end.link).await
     }
 
-    /// All host ends on this node, for finding those whose instance is gone.
+    /// Lists all veth host ends on this node, so that the caller can find orphaned ones.
     pub async fn host_ends(&self) -> Result<Vec<HostEnd>, LinkError> {
         let links = self.netlink().list().await?;
         let ours = links.into_iter().filter(|link| link.name.starts_with(HOST_END_PREFIX));
@@ -138,13 +132,13 @@ impl NodeNetwork {
             PairStep::Name => {
                 let link = self.netlink().get(name).await?;
                 let message = by_index(link.index).alias(spec.instance).build();
-                self.netlink().change("name the instance of", name, message).await
+                self.netlink().change("set the alias of", name, message).await
             }
         }
     }
 
-    /// One message makes both ends, the container's in its namespace and the host's in the void, so that
-    /// there is no moment when either is somewhere else.
+    /// Creates both ends in one netlink request, the container end in its namespace and the host end on
+    /// `dray-void`, so that neither is ever attached elsewhere.
     async fn create_pair(&self, spec: &VethSpec<'_>, container: &NetNs, name: &str) -> Result<(), LinkError> {
         let inner = LinkUnspec::new_with_name(CONTAINER_END)
             .address(Mac::of(spec.address).0.to_vec())
@@ -171,11 +165,11 @@ impl NodeNetwork {
     }
 }
 
-/// Settings of a new container's namespace.
+/// Sets the sysctls of a new container's network namespace.
 fn settle_inside() {
-    // As `dray0`: no IPv6 on the link that is made next. Loopback has it.
+    // As on `dray0`, disable IPv6 on the link that is created next. Loopback keeps it.
     set("net/ipv6/conf/default/disable_ipv6", "1");
-    // Every user may listen on every port: nobody else is there whom this could harm.
+    // Let any user bind any port: the namespace isn't shared with anyone this could harm.
     set("net/ipv4/ip_unprivileged_port_start", "0");
     // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to TCP if it is off.
     set("net/mptcp/enabled", "0");

@@ -1,5 +1,5 @@
-//! The VXLAN device `dray-vx` that carries frames between nodes. It learns nothing; [`crate::forwarding`]
-//! programs it.
+//! The VXLAN device `dray-vx`, which carries frames between nodes. Learning is disabled;
+//! [`crate::forwarding`] programs its FDB.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +14,7 @@ pub const TUNNEL: &str = "dray-vx";
 /// Bytes that VXLAN over IPv4 adds to a packet: Ethernet 14, IP 20, UDP 8, VXLAN 8.
 pub const OVERHEAD_BYTES: u32 = 50;
 
-/// What the tunnel should be.
+/// The desired state of the VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TunnelSpec {
     /// Network identifier, the same on all nodes of a cluster.
@@ -23,26 +23,23 @@ pub struct TunnelSpec {
     pub port: u16,
     /// This node's address on the network between the nodes.
     pub local: Ipv4Addr,
-    /// Largest packet it carries, in bytes: the underlay's less [`OVERHEAD_BYTES`].
+    /// MTU in bytes: the underlay MTU minus [`OVERHEAD_BYTES`].
     pub mtu: u32,
 }
 
 /// One change to the tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TunnelStep {
-    /// Delete it, because it was made with other settings.
+    /// Delete the device because its immutable settings differ.
     Delete,
-    /// Make it.
     Create,
-    /// Give it its packet size.
     SetMtu,
-    /// Make it a port of the bridge.
+    /// Attach the device to the bridge.
     Attach,
-    /// Bring it up.
     Up,
 }
 
-/// Lists what to change so that the tunnel is as wanted. Pure.
+/// Lists the changes that bring the VXLAN device to its desired state. Pure.
 pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<TunnelStep> {
     let settings = Tunnel { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
     let fresh = [TunnelStep::Create, TunnelStep::SetMtu, TunnelStep::Attach, TunnelStep::Up];
@@ -58,7 +55,7 @@ pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<T
     needed.into_iter().filter_map(|(needed, step)| needed.then_some(step)).collect()
 }
 
-/// Makes the tunnel as wanted, a port of the bridge with this index, and returns it.
+/// Creates or updates the VXLAN device to match `want`, attaches it to `bridge`, and returns its link.
 pub async fn ensure_tunnel(netlink: &Netlink, want: &TunnelSpec, bridge: u32) -> Result<Link, LinkError> {
     let have = netlink.find(TUNNEL).await?;
     for step in plan_tunnel(want, have.as_ref(), bridge) {

@@ -1,6 +1,6 @@
-//! A wire between namespaces: a bridge in a namespace of its own, and a cable from it to each machine that is
-//! a namespace too. Local clusters and tests are joined by one, so that the host's own links, routes and
-//! firewall don't matter. Real nodes have a real network and don't use this.
+//! A virtual switch between network namespaces: a bridge in its own namespace, with a veth pair ("cable") to
+//! each simulated machine. Local clusters and tests use it to be independent of the host's links, routes and
+//! firewall. Real nodes don't use it.
 
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
@@ -10,13 +10,13 @@ use crate::bridge::attach;
 use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::NetNs;
 
-/// The bridge in the wire's namespace.
+/// Name of the bridge in the switch's namespace.
 pub const SWITCH: &str = "wire";
 
-/// The link at the machine's end of a cable.
+/// Name of the veth end inside a machine's namespace.
 pub const MACHINE_END: &str = "eth0";
 
-/// A wire in its namespace.
+/// A bridge in its own network namespace that connects simulated machines.
 #[derive(Clone, Debug)]
 pub struct Wire {
     netlink: Netlink,
@@ -24,7 +24,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Makes the wire in this namespace, or finds it there.
+    /// Creates the switch in `namespace`, unless it already exists.
     pub async fn ensure(namespace: &NetNs) -> Result<Self, LinkError> {
         let netlink = Netlink::open_in(namespace)?;
         if netlink.find(SWITCH).await?.is_none() {
@@ -34,13 +34,13 @@ impl Wire {
         Ok(Self { netlink, switch })
     }
 
-    /// Gives the wire itself an address, so that machines can reach what its namespace reaches.
+    /// Assigns an address to the switch itself, so that machines can use its namespace as a gateway.
     pub async fn ensure_address(&self, address: Ipv4Net) -> Result<(), LinkError> {
         self.netlink.add_address(&self.netlink.get(SWITCH).await?, address).await
     }
 
-    /// Connects a machine through the port of this name and gives its end the address. A machine that has a
-    /// cable keeps it.
+    /// Connects a machine to the switch port named `port` and assigns `address` to the machine's end. An
+    /// existing veth pair is kept.
     pub async fn ensure_cable(&self, port: &str, machine: &NetNs, address: Ipv4Net) -> Result<(), LinkError> {
         let inside = Netlink::open_in(machine)?;
         if inside.find(MACHINE_END).await?.is_none() {
@@ -53,24 +53,26 @@ impl Wire {
         inside.bring_up(MACHINE_END).await
     }
 
-    /// Cuts a machine off silently, as a broken switch would: its link stays up and its packets go nowhere.
+    /// Partitions a machine from the network as a broken switch would: its link stays up, but its packets are
+    /// dropped.
     pub async fn cut(&self, port: &str) -> Result<(), LinkError> {
         let link = self.netlink.get(port).await?;
-        self.netlink.change("cut", port, by_index(link.index).nocontroller().build()).await
+        self.netlink.change("disconnect", port, by_index(link.index).nocontroller().build()).await
     }
 
-    /// Joins a machine again.
+    /// Reconnects a machine after [`Self::cut`].
     pub async fn join(&self, port: &str) -> Result<(), LinkError> {
         attach(&self.netlink, &self.netlink.get(port).await?, self.switch).await
     }
 
-    /// Whether a machine has a cable that is not cut.
+    /// Whether a machine's port exists and is attached to the switch.
     pub async fn is_connected(&self, port: &str) -> Result<bool, LinkError> {
         let link = self.netlink.find(port).await?;
         Ok(link.is_some_and(|link| link.controller == Some(self.switch)))
     }
 
-    /// A port without its machine is what a deleted namespace may leave for a moment.
+    /// Creates the veth pair for a machine. Deletes the port first, because it can briefly outlive a deleted
+    /// namespace.
     async fn replace_cable(&self, port: &str, machine: &NetNs) -> Result<(), LinkError> {
         self.netlink.delete(port).await?;
         let inner = LinkUnspec::new_with_name(MACHINE_END).setns_by_fd(machine.raw()).build();

@@ -1,4 +1,4 @@
-//! Requests to one registry: where they go, what they show, and their repetition.
+//! The HTTP client for one registry: URLs, authentication and retries.
 
 use crate::http::{ANSWER_TIMEOUT, body, succeeded, within};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,77 +10,78 @@ use crate::error::RegistryError;
 use crate::login::{Challenge, Login, Proof};
 use crate::{redirect, retry, tls};
 
-/// What references call Docker Hub. Its registry and its search have other hosts.
+/// Docker Hub's host name in image references. Its registry and search APIs are served by other hosts.
 pub(crate) const DOCKER_HUB: &str = "docker.io";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How to reach a registry.
+/// Connection settings for a registry.
 #[derive(Clone, Default)]
 pub struct Settings {
     /// `host` or `host:port`.
     pub host: String,
-    /// Shown only if the registry asks for it.
+    /// Credentials, sent only if the registry requests authentication.
     pub login: Option<Login>,
-    /// Certificates that are trusted beside those of the machine, in PEM.
+    /// PEM certificates to trust in addition to the system's CAs.
     pub authorities_pem: String,
-    /// Whether to speak HTTP instead of HTTPS.
+    /// Whether to use HTTP instead of HTTPS.
     pub plain_http: bool,
-    /// The URL of an HTTP proxy. If it is empty, `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` count.
+    /// URL of an HTTP proxy. If empty, `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` apply.
     pub proxy: String,
 }
 
-/// A function that tells the user why something takes longer.
+/// A callback that notifies the user of a delay, such as a retry.
 pub type Notify = Arc<dyn Fn(String) + Send + Sync>;
 
-/// One registry.
+/// A client for one OCI registry.
 pub struct Registry {
     settings: Settings,
     http: reqwest::Client,
     base: Url,
-    /// What tokens are asked for.
+    /// The scope requested for bearer tokens.
     scope: String,
     proof: Mutex<Proof>,
     notify: Notify,
 }
 
-/// The images of one name in a registry.
+/// A client for one repository in a registry.
 pub struct Repository {
     pub(crate) registry: Registry,
     name: String,
 }
 
 impl Registry {
-    /// Checks the settings. The first request makes a connection.
+    /// Validates the settings and creates a client. Doesn't connect until the first request.
     pub fn new(settings: Settings, notify: Notify) -> Result<Registry, RegistryError> {
         let scheme = if settings.plain_http { "http" } else { "https" };
         let host = if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
         let base = Url::parse(&format!("{scheme}://{host}/v2/"));
-        let base = base.map_err(|error| RegistryError::Settings(format!("{host:?} is no host: {error}")))?;
-        // Keys for signatures are found by the host as it is written, so `:0443` must not be another way to the same registry.
+        let base = base.map_err(|error| RegistryError::Settings(format!("invalid registry host {host:?}: {error}")))?;
+        // Signature keys are looked up by the literal host, so an alias such as `:0443` must not reach the
+        // same registry.
         let with_port = format!(
             "{}:{}",
             base.host_str().unwrap_or_default(),
             base.port_or_known_default().unwrap_or_default()
         );
         if host != base.authority() && host != with_port {
-            return Err(RegistryError::Settings(format!("write {host} as {}", base.authority())));
+            return Err(RegistryError::Settings(format!("registry host {host} must be written as {}", base.authority())));
         }
         let mut http = reqwest::Client::builder()
             .user_agent(concat!("dray/", env!("CARGO_PKG_VERSION")))
             .tls_backend_preconfigured(tls::config(&settings.authorities_pem)?)
-            // This also holds for token servers and redirections.
+            // Also applies to token servers and redirects.
             .https_only(!settings.plain_http)
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         if !settings.proxy.is_empty() {
-            let unusable = |_| RegistryError::Settings("write the proxy as http://HOST:PORT".into());
+            let unusable = |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
             http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
         }
         let (scope, proof) = (String::new(), Mutex::new(Proof::Nothing));
         Ok(Registry { settings, http: http.build()?, base, scope, proof, notify })
     }
 
-    /// A repository to pull from, such as `library/redis`.
+    /// Returns a client with pull access to a repository, such as `library/redis`.
     pub fn reading(self, name: &str) -> Repository {
         Repository {
             registry: Registry { scope: format!("repository:{name}:pull"), ..self },
@@ -88,7 +89,7 @@ impl Registry {
         }
     }
 
-    /// A repository to push to.
+    /// Returns a client with pull and push access to a repository.
     pub fn writing(self, name: &str) -> Repository {
         Repository {
             registry: Registry { scope: format!("repository:{name}:pull,push"), ..self },
@@ -96,7 +97,7 @@ impl Registry {
         }
     }
 
-    /// Tries the connection and the login. Returns whether the registry has asked for a login.
+    /// Tests the connection and credentials. Returns whether the registry required authentication.
     pub async fn check(&self) -> Result<bool, RegistryError> {
         self.read(self.base.clone()).await?;
         Ok(!matches!(self.proof(), Proof::Nothing))
@@ -107,17 +108,17 @@ impl Registry {
         &self.settings.host
     }
 
-    /// The address of a path below `/v2/`, of an absolute path, or a whole URL.
+    /// Resolves `path`, which may be relative to `/v2/`, absolute, or a full URL.
     pub(crate) fn url(&self, path: &str) -> Result<Url, RegistryError> {
         self.base.join(path).map_err(|error| RegistryError::Malformed(error.to_string()))
     }
 
-    /// Gets a small document.
+    /// Fetches a small document, with retries.
     pub(crate) async fn read(&self, url: Url) -> Result<Vec<u8>, RegistryError> {
         self.repeat(|| async { body(self.send(Method::GET, &url, |request| request).await?).await }).await
     }
 
-    /// Makes attempts until one succeeds, or another makes no sense.
+    /// Runs `attempt` until it succeeds or the retry policy gives up.
     pub(crate) async fn repeat<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
     where
         F: Future<Output = Result<T, RegistryError>>,
@@ -131,7 +132,7 @@ impl Registry {
         }
     }
 
-    /// Counts a failure and waits for the next attempt. Returns the error if there is to be no further attempt.
+    /// Counts a failure and sleeps until the next attempt. Returns the error if it should not be retried.
     pub(crate) async fn pause_after(
         &self,
         error: RegistryError,
@@ -139,13 +140,13 @@ impl Registry {
     ) -> Result<(), RegistryError> {
         let Some(pause) = retry::pause(&error, *failures) else { return Err(error) };
         *failures += 1;
-        (self.notify)(format!("{}: {error}; trying again in {pause:?}", self.host()));
+        (self.notify)(format!("{}: {error}; retrying in {pause:?}", self.host()));
         tokio::time::sleep(pause).await;
         Ok(())
     }
 
-    /// Sends a request, and once more with a login if the registry asks for one. `complete` adds headers and the body, and a
-    /// timeout if the body is large.
+    /// Sends a request, and resends it with credentials if the registry responds with an authentication
+    /// challenge. `complete` adds the headers, the body and, for a large body, a timeout.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -154,7 +155,7 @@ impl Registry {
     ) -> Result<Response, RegistryError> {
         let request = || complete(self.http.request(method.clone(), url.clone()));
         let answer = self.send_once(url, request()).await?;
-        // A host to which the registry has redirected the request must not get the login.
+        // Never send credentials to a host that the registry redirected to.
         let asks = answer.status() == StatusCode::UNAUTHORIZED && self.is_own(answer.url());
         let Some(challenge) = Challenge::of(&answer, &self.scope).filter(|_| asks) else {
             return succeeded(answer).await;
@@ -172,11 +173,12 @@ impl Registry {
             redirect::follow(&self.http, request),
         )
         .await?;
-        // The registry has allowed the request. A signed address may have expired, and the next attempt gets a new one.
+        // The registry itself authorized the request, so a presigned URL may have expired. A retry gets a new
+        // one.
         if answer.status() == StatusCode::FORBIDDEN && !self.is_own(answer.url()) {
             let store = answer.url().host_str().unwrap_or_default();
             return Err(RegistryError::Broken(format!(
-                "{store}, where the registry keeps its files, answers 403"
+                "the registry's storage backend {store} returned 403 Forbidden"
             )));
         }
         Ok(answer)

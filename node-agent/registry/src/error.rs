@@ -1,4 +1,4 @@
-//! Why a registry didn't do what was asked, in its own words where it has some.
+//! Registry errors, which quote the registry's own message where there is one.
 
 use std::error::Error;
 use std::time::Duration;
@@ -7,62 +7,59 @@ use container_image::Digest;
 use reqwest::StatusCode;
 use serde_json::Value;
 
-/// How many characters of a registry's answer an error repeats.
+/// Maximum number of characters of a registry's response that an error quotes.
 const WORDS_MAX: usize = 300;
 
-/// Why a request to a registry failed. The caller says which registry and which request.
+/// A failed registry request. The caller adds which registry and request it was.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// A setting can't be used.
+    /// A registry setting is invalid.
     #[error("{0}")]
     Settings(String),
-    /// No connection could be made.
-    #[error("the registry can't be reached: {0}")]
+    #[error("failed to connect to the registry: {0}")]
     Unreachable(String),
-    /// The connection broke, or the registry sent nothing for too long.
-    #[error("the connection broke: {0}")]
+    /// The connection was interrupted or timed out.
+    #[error("the connection to the registry was interrupted: {0}")]
     Broken(String),
-    /// The registry's certificate was refused.
-    #[error("the certificate isn't trusted: {0}")]
+    /// The registry's TLS certificate failed verification.
+    #[error("the registry's certificate is not trusted: {0}")]
     Untrusted(String),
-    /// The registry doesn't speak TLS.
-    #[error("the registry doesn't speak HTTPS")]
+    /// The registry's response to the TLS handshake was not TLS.
+    #[error("the registry does not support HTTPS")]
     NotTls,
-    /// The registry wants a login, or another one.
-    #[error("not allowed: the registry says {0}")]
+    /// Credentials are missing, wrong or insufficient (HTTP 401 or 403).
+    #[error("access denied: the registry returned {0}")]
     Denied(String),
-    /// The registry has no such thing.
-    #[error("not found: the registry says {0}")]
+    /// The repository, manifest or blob doesn't exist (HTTP 404).
+    #[error("not found: the registry returned {0}")]
     NotFound(String),
-    /// The registry can't serve now.
-    #[error("the registry says {words}{}", wait.map(|wait| format!(", and asks to wait {} s", wait.as_secs())).unwrap_or_default())]
+    /// The registry is temporarily unavailable or is rate limiting.
+    #[error("the registry returned {words}{}", wait.map(|wait| format!("; retry after {} s", wait.as_secs())).unwrap_or_default())]
     Busy {
-        /// The registry's answer.
+        /// The registry's error message and HTTP status.
         words: String,
-        /// The answer's `Retry-After`.
+        /// The response's `Retry-After` header.
         wait: Option<Duration>,
     },
-    /// The registry refuses for another reason.
-    #[error("the registry says {0}")]
+    /// The registry rejected the request with any other HTTP status.
+    #[error("the registry returned {0}")]
     Refused(String),
-    /// The answer breaks the specification.
-    #[error("the registry's answer can't be used: {0}")]
+    /// The response violates the OCI distribution specification.
+    #[error("invalid response from the registry: {0}")]
     Malformed(String),
-    /// A document isn't the one that was asked for.
-    #[error("the digest doesn't match: the registry has sent {actual} instead of {expected}")]
+    /// A manifest or blob doesn't match its expected digest.
+    #[error("digest mismatch: the registry sent {actual}, expected {expected}")]
     Mismatch {
-        /// The digest that was asked for.
         expected: Digest,
-        /// The digest of what was sent.
         actual: Digest,
     },
-    /// No signature of the image was made with a trusted key.
+    /// The image has no signature from a trusted key. Holds the number of other signatures found.
     #[error("the image isn't signed by a trusted key (other signatures: {0})")]
     Unsigned(usize),
 }
 
 impl RegistryError {
-    /// The error for an answer that is no success.
+    /// Classifies a non-success response by its status.
     pub(crate) fn of_answer(status: StatusCode, body: &[u8], wait: Option<Duration>) -> Self {
         let words = words(status, body);
         match status.as_u16() {
@@ -74,13 +71,13 @@ impl RegistryError {
     }
 
     pub(crate) fn stalled(limit: Duration) -> Self {
-        Self::Broken(format!("nothing has arrived for {} s", limit.as_secs()))
+        Self::Broken(format!("timed out after {} s without data", limit.as_secs()))
     }
 }
 
 impl From<reqwest::Error> for RegistryError {
     fn from(error: reqwest::Error) -> Self {
-        // The address of a blob may contain a token.
+        // A blob's URL may contain a token.
         let error = error.without_url();
         let cause = first_cause(&error);
         match cause.downcast_ref() {
@@ -99,10 +96,10 @@ impl From<serde_json::Error> for RegistryError {
     }
 }
 
-/// Says in words what rustls only has a name for.
+/// Describes a certificate error in plain language where rustls only prints a variant name.
 fn distrust(why: &rustls::CertificateError) -> String {
     match why.to_string() {
-        name if name == "UnknownIssuer" => "its authority is unknown".into(),
+        name if name == "UnknownIssuer" => "it is signed by an unknown authority".into(),
         name if name.contains("CaUsedAsEndEntity") => "it is self-signed".into(),
         words => words,
     }
@@ -116,7 +113,8 @@ fn first_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static
     }
 }
 
-/// The messages in an answer, quoted so that they can't control a terminal, and its status.
+/// Formats a response's error messages and status. The messages are quoted and escaped, so they can't inject
+/// terminal control sequences.
 fn words(status: StatusCode, body: &[u8]) -> String {
     let json: Value = serde_json::from_slice(body).unwrap_or_default();
     let errors = json["errors"].as_array().into_iter().flatten();

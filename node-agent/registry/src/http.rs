@@ -5,24 +5,25 @@ use container_image::MAX_DOCUMENT_BYTES;
 use reqwest::Response;
 use std::time::{Duration, SystemTime};
 
-/// How long a registry may take to begin an answer. A mirror may first have to ask another registry.
+/// Timeout for a registry to start responding. Generous, because a mirror may first have to query its
+/// upstream.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reads a small answer whole.
+/// Reads a response body into memory. Fails if it exceeds `MAX_DOCUMENT_BYTES`.
 pub(crate) async fn body(mut answer: Response) -> Result<Vec<u8>, RegistryError> {
     let mut body = Vec::new();
     while let Some(chunk) = within(STALL_TIMEOUT, answer.chunk()).await? {
         body.extend_from_slice(&chunk);
         if body.len() as u64 > MAX_DOCUMENT_BYTES {
             return Err(RegistryError::Malformed(format!(
-                "a document has more than {MAX_DOCUMENT_BYTES} bytes"
+                "document exceeds the limit of {MAX_DOCUMENT_BYTES} bytes"
             )));
         }
     }
     Ok(body)
 }
 
-/// Turns an answer that is no success into an error.
+/// Converts a non-success response into an error.
 pub(crate) async fn succeeded(answer: Response) -> Result<Response, RegistryError> {
     let status = answer.status();
     if status.is_success() {
@@ -39,7 +40,7 @@ pub(crate) async fn within<T>(
     Ok(tokio::time::timeout(limit, work).await.map_err(|_| RegistryError::stalled(limit))??)
 }
 
-/// How long a registry may be silent in the middle of an answer.
+/// Timeout between two chunks of a response body.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {

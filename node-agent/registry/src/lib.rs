@@ -1,10 +1,11 @@
-//! A client of registries, by the OCI distribution specification.
+//! A registry client that implements the OCI distribution specification.
 //!
-//! Owns: requests with their logins and repetitions, manifests, downloads that go on where they broke, uploads, searches,
-//! and signatures of cosign. Must never: write a file, send a login to another registry than its own, or put a login
-//! into an error. The store (`container-image`) verifies layers, because it also takes them from other nodes.
+//! This crate handles authentication, retries, manifests, resumable downloads, uploads, search and cosign
+//! signatures. It never writes files, sends credentials to another registry, or includes credentials in an
+//! error. Layers are verified by the store (`container-image`), which also receives them from other nodes.
 //!
-//! The package `oci-client` isn't used, because its errors have no headers: `Retry-After` couldn't be obeyed.
+//! The `oci-client` crate isn't used because its errors omit response headers, so `Retry-After` couldn't be
+//! honored.
 
 mod client;
 mod error;

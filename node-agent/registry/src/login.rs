@@ -1,4 +1,5 @@
-//! Answers a registry's challenge: with the password itself, or with a token that a token server gives for it.
+//! Registry authentication: responds to a challenge with Basic credentials or with a bearer token from a
+//! token server.
 
 use reqwest::header::WWW_AUTHENTICATE;
 use reqwest::{RequestBuilder, Response, Url};
@@ -7,16 +8,15 @@ use serde_json::Value;
 use crate::error::RegistryError;
 use crate::http::{ANSWER_TIMEOUT, body, succeeded, within};
 
-/// A user's name and password. It has no `Debug`, so that it can't reach a log.
+/// Registry credentials. Deliberately not `Debug`, so that they can't end up in a log.
 #[derive(Clone)]
 pub struct Login {
-    /// The user's name.
     pub username: String,
     /// The password, or an access token.
     pub password: String,
 }
 
-/// What requests show to a registry.
+/// The authorization attached to requests to a registry.
 #[derive(Clone)]
 pub(crate) enum Proof {
     Nothing,
@@ -24,11 +24,11 @@ pub(crate) enum Proof {
     Token(String),
 }
 
-/// What a registry asks for.
+/// The authentication scheme that a registry requests in `WWW-Authenticate`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Challenge {
     Password,
-    /// A token from this address.
+    /// A bearer token must be fetched from this URL.
     Token(Url),
 }
 
@@ -43,11 +43,12 @@ impl Proof {
 }
 
 impl Challenge {
-    /// The challenge in an answer. A token is asked for `scope`, and for what the challenge names.
+    /// Parses a response's challenge. The token URL requests `scope` plus any scopes that the challenge
+    /// names.
     pub(crate) fn of(answer: &Response, scope: &str) -> Option<Challenge> {
         let headers = answer.headers().get_all(WWW_AUTHENTICATE);
         let all = headers.iter().filter_map(|header| Challenge::parse(header.to_str().ok()?, scope));
-        // A token is given without a login, too, so it comes first.
+        // Prefer bearer tokens, which are also issued to anonymous clients.
         all.min_by_key(|challenge| *challenge == Challenge::Password)
     }
 
@@ -68,7 +69,8 @@ impl Challenge {
         Some(Challenge::Token(url))
     }
 
-    /// Gets what the challenge asks for. Public images need a token, too, which is given without a login.
+    /// Obtains the authorization that the challenge requires. Even public images need a token, which is
+    /// issued anonymously.
     pub(crate) async fn answer(
         self,
         http: &reqwest::Client,
@@ -83,7 +85,7 @@ impl Challenge {
         let token =
             ["token", "access_token"].iter().filter_map(|key| answer[key].as_str()).find(|t| !t.is_empty());
         let token =
-            token.ok_or_else(|| RegistryError::Malformed("its token server gives no token".into()))?;
+            token.ok_or_else(|| RegistryError::Malformed("the token server returned no token".into()))?;
         Ok(Proof::Token(token.to_owned()))
     }
 }

@@ -1,4 +1,4 @@
-//! Gets manifests and blobs. A download that breaks goes on at the byte where it broke.
+//! Pulls manifests and blobs. An interrupted blob download resumes at the byte where it stopped.
 
 use bytes::{Buf, Bytes};
 use container_image::{Blob, Digest, Manifest};
@@ -13,41 +13,39 @@ use crate::http::{STALL_TIMEOUT, body, header, within};
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
-/// A manifest or an index, as a registry has sent it.
+/// A manifest or index as fetched from a registry, in raw and parsed form.
 #[derive(Debug, Clone)]
 pub struct Fetched {
-    /// The digest of the bytes.
     pub digest: Digest,
-    /// The document.
+    /// The exact bytes that the registry sent.
     pub bytes: Vec<u8>,
-    /// What the document says.
     pub manifest: Manifest,
 }
 
-/// A blob on its way.
+/// The state of a resumable blob download.
 struct Download<'r> {
     repository: &'r Repository,
     blob: &'r Blob,
-    /// How many bytes were passed on.
+    /// Number of bytes delivered to the caller so far.
     offset: u64,
-    /// The answer that is being read, and the offset in the blob of its next byte.
+    /// The open response and the blob offset of its next byte.
     answer: Option<(Response, u64)>,
 }
 
 impl Repository {
-    /// Gets the manifest or index that has a tag or a digest. A digest is verified.
+    /// Fetches a manifest or index by tag or digest. When fetched by digest, the content is verified.
     pub async fn manifest(&self, tag_or_digest: &str) -> Result<Fetched, RegistryError> {
         let path = format!("manifests/{tag_or_digest}");
         let bytes = self.verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
         Ok(Fetched { digest: Digest::of(&bytes), manifest: serde_json::from_slice(&bytes)?, bytes })
     }
 
-    /// Gets a small blob, and verifies it.
+    /// Fetches a small blob into memory and verifies its digest.
     pub async fn document(&self, digest: &Digest) -> Result<Vec<u8>, RegistryError> {
         self.verified(&format!("blobs/{digest}"), "*/*", Some(digest)).await
     }
 
-    /// Gets a blob of any size. The caller must verify it.
+    /// Streams a blob of any size. The caller must verify its digest.
     pub fn blob<'r>(
         &'r self,
         blob: &'r Blob,
@@ -70,7 +68,7 @@ impl Repository {
                 .is_some_and(|format| format.contains("distribution.manifest.v1+"))
             {
                 let why =
-                    "the image has Docker's obsolete schema 1; convert it with `skopeo copy --format oci`";
+                    "the image uses Docker's obsolete schema 1 format; convert it with `skopeo copy --format oci`";
                 return Err(RegistryError::Malformed(why.into()));
             }
             let promised = header(&answer, "docker-content-digest").and_then(|text| text.parse().ok());
@@ -86,7 +84,7 @@ impl Repository {
 }
 
 impl Download<'_> {
-    /// The next chunk. Only failures without any progress between them add up.
+    /// Returns the next chunk. The retry count resets whenever the download makes progress.
     async fn next(mut self) -> Result<Option<(Bytes, Self)>, RegistryError> {
         let mut failures = 0;
         while self.offset < self.blob.size {
@@ -105,11 +103,12 @@ impl Download<'_> {
             None => self.open().await?,
         };
         let ended = || {
-            RegistryError::Broken(format!("a blob has ended after {position} of {} bytes", self.blob.size))
+            RegistryError::Broken(format!("blob truncated after {position} of {} bytes", self.blob.size))
         };
         let mut chunk = within(STALL_TIMEOUT, answer.chunk()).await?.ok_or_else(ended)?;
         self.answer = Some((answer, position + chunk.len() as u64));
-        // A registry that knows no ranges sends the blob from its beginning.
+        // A registry without range support resends the blob from the start, so skip what was already
+        // delivered.
         let known = usize::try_from(self.offset - position).unwrap_or(usize::MAX);
         chunk.advance(known.min(chunk.len()));
         self.offset += chunk.len() as u64;

@@ -1,4 +1,4 @@
-//! Sends blobs and manifests to a registry.
+//! Pushes blobs and manifests to a registry.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,11 +15,12 @@ use crate::error::RegistryError;
 use crate::http::{ANSWER_TIMEOUT, header};
 
 const CHUNK_BYTES: usize = 256 << 10;
-/// An upload that is slower than this is given up.
+/// Minimum average upload rate. A slower upload times out.
 const SLOWEST_BYTES_PER_SECOND: u64 = 20_000;
 
 impl Repository {
-    /// Sends a blob from a file, unless the registry has it. `sent` is called with the number of bytes sent so far.
+    /// Uploads a blob from a file, unless the registry already has it. `sent` is called with the number of
+    /// bytes sent so far.
     pub async fn push_blob(
         &self,
         blob: &Blob,
@@ -43,7 +44,7 @@ impl Repository {
         self.registry.repeat(attempt).await
     }
 
-    /// Sends a manifest whose blobs the registry has, and gives it a tag.
+    /// Uploads a manifest under `tag`. Its blobs must already be in the registry.
     pub async fn push_manifest(&self, tag: &str, bytes: &[u8]) -> Result<(), RegistryError> {
         let format = serde_json::from_slice::<Manifest>(bytes)?.media_type.unwrap_or(OCI_MANIFEST.into());
         let url = self.url(&format!("manifests/{tag}"))?;
@@ -55,20 +56,21 @@ impl Repository {
         let url = self.url(&format!("blobs/{}", blob.digest))?;
         match self.registry.send(Method::HEAD, &url, |request| request).await {
             Ok(_) => Ok(true),
-            // An answer to HEAD has no words. The upload is denied, too, and its answer says why.
+            // A HEAD response has no error message. The upload will be denied too, and its response gives the
+            // reason.
             Err(RegistryError::NotFound(_) | RegistryError::Denied(_)) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Asks where to put a blob.
+    /// Starts an upload session and returns the URL to `PUT` the blob to.
     async fn begin_upload(&self, blob: &Blob) -> Result<Url, RegistryError> {
         let url = self.url("blobs/uploads/")?;
         let answer =
             self.registry.send(Method::POST, &url, |request| request.header(CONTENT_LENGTH, 0)).await?;
         let place = header(&answer, "location").and_then(|place| answer.url().join(place).ok());
         let mut place =
-            place.ok_or_else(|| RegistryError::Malformed("it names no place for an upload".into()))?;
+            place.ok_or_else(|| RegistryError::Malformed("the upload response has no valid Location header".into()))?;
         place.query_pairs_mut().append_pair("digest", &blob.digest.to_string());
         Ok(place)
     }

@@ -1,11 +1,13 @@
-//! Follows redirections. reqwest can do that, too, but it sends the login to a foreign host that redirects to itself.
+//! Follows HTTP redirects. reqwest's built-in handling isn't used, because it leaks credentials to a foreign
+//! host that redirects to itself.
 
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::{Client, Request, Response};
 
 const REDIRECTIONS_MAX: usize = 10;
 
-/// Sends a request. Once it is redirected to another origin, it has no login any more. The client must follow no redirection itself.
+/// Sends a request and follows redirects, permanently dropping the `Authorization` header once the origin
+/// changes. `http` must have its own redirect handling disabled.
 pub(crate) async fn follow(http: &Client, mut request: Request) -> reqwest::Result<Response> {
     for _ in 0..REDIRECTIONS_MAX {
         let again = request.try_clone();

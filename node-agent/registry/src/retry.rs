@@ -1,15 +1,16 @@
-//! Decides whether a request that has failed is sent again, and when.
+//! The retry policy for failed registry requests.
 
 use std::time::{Duration, SystemTime};
 
 use crate::error::RegistryError;
 
-/// The pause after the first failure. It doubles with each further one.
+/// Delay before the first retry. Doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest `Retry-After` that is waited for. If a registry asks for more, the user is told.
+/// Longest `Retry-After` to wait for. If a registry asks for more, the error is returned to the user.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 
-/// The pause before the next attempt, or `None` to give up. `earlier` counts the failures before this one.
+/// Returns the delay before the next attempt, or `None` to stop retrying. `earlier` is the number of previous
+/// failures.
 pub(crate) fn pause(error: &RegistryError, earlier: u32) -> Option<Duration> {
     let (repetitions, asked) = match error {
         RegistryError::Busy { wait, .. } => (5, wait.unwrap_or_default()),
@@ -28,7 +29,7 @@ pub(crate) fn pause(error: &RegistryError, earlier: u32) -> Option<Duration> {
     (earlier < repetitions && asked <= RETRY_AFTER_MAX).then(|| asked.max(FIRST_PAUSE * (1 << earlier)))
 }
 
-/// Reads `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3).
+/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3).
 pub(crate) fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
     let until_date = || httpdate::parse_http_date(text).ok()?.duration_since(now).ok();
     text.parse().ok().map(Duration::from_secs).or_else(until_date)

@@ -1,4 +1,4 @@
-//! Finds repositories and tags.
+//! Searches for repositories and lists tags.
 
 use reqwest::{Method, Url};
 use serde::Deserialize;
@@ -8,17 +8,16 @@ use crate::client::{DOCKER_HUB, Registry, Repository};
 use crate::error::RegistryError;
 use crate::http::{body, header};
 
-/// How many pages of a list are read.
+/// Maximum number of pages read from a paginated list.
 const PAGES_MAX: usize = 200;
-/// How many tags are suggested.
+/// Maximum number of similar tags to suggest.
 const CLOSE_TAGS: usize = 5;
 
-/// A repository that a search has found.
+/// A repository returned by a registry search.
 #[derive(Debug, Default, Deserialize)]
 pub struct Found {
     /// The repository's name, without the registry's host.
     pub name: String,
-    /// What its owner says of it.
     pub description: Option<String>,
 }
 
@@ -28,7 +27,8 @@ struct Results {
 }
 
 impl Registry {
-    /// Finds repositories by the registry's search. If the registry has none, its catalog is searched.
+    /// Finds repositories through the registry's search API. Falls back to filtering the registry's catalog
+    /// if it has no search API.
     pub async fn search(&self, term: &str) -> Result<Vec<Found>, RegistryError> {
         let searched = self.ask_search(term).await;
         if searched.is_ok() || self.host() == DOCKER_HUB {
@@ -62,12 +62,12 @@ impl Registry {
             let Some(next) = next else { return Ok(names) };
             url = next;
         }
-        Err(RegistryError::Malformed(format!("its list of {key} has more than {PAGES_MAX} pages")))
+        Err(RegistryError::Malformed(format!("the list of {key} exceeds {PAGES_MAX} pages")))
     }
 }
 
 impl Repository {
-    /// The tags of the repository's images. Tags under which signatures are stored are left out.
+    /// Lists the repository's tags, excluding those that store signatures.
     pub async fn tags(&self) -> Result<Vec<String>, RegistryError> {
         let mut tags = self.registry.list(self.url("tags/list")?, "tags").await?;
         tags.retain(|tag| !tag.starts_with("sha256-"));
@@ -76,7 +76,7 @@ impl Repository {
     }
 }
 
-/// The few tags that are most similar to one that doesn't exist.
+/// Returns the few tags most similar to `wanted`, as suggestions for a tag that doesn't exist.
 pub fn close_tags(wanted: &str, mut tags: Vec<String>) -> Vec<String> {
     tags.sort_by_cached_key(|tag| (!tag.starts_with(wanted), strsim::osa_distance(wanted, tag)));
     tags.truncate(CLOSE_TAGS);

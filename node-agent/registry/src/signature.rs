@@ -1,12 +1,13 @@
-//! Checks signatures that were made by `cosign sign --key`.
+//! Verifies image signatures created by `cosign sign --key`.
 //!
 //! A signature is a blob in the image's repository, in one of two formats (`specs/` in cosign's repository):
 //!
-//! - *Simple signing* (cosign 1 and 2, skopeo, podman): the manifest with the tag `sha256-<hex>.sig` lists documents that
-//!   name the image's digest. Each signature is an annotation.
-//! - *Bundles* (cosign 3): a manifest that refers to the image lists a signed envelope, whose statement names the digest.
+//! - *Simple signing* (cosign 1 and 2, skopeo, podman): the manifest tagged `sha256-<hex>.sig` lists payloads
+//!   that contain the image's digest. Each signature is stored in an annotation.
+//! - *Bundles* (cosign 3): a referrer of the image lists a signed DSSE envelope, whose statement contains the
+//!   digest.
 //!
-//! No transparency log is asked: the key alone decides.
+//! No transparency log is consulted; verification relies on the key alone.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -22,19 +23,20 @@ use crate::error::RegistryError;
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 const BUNDLE_TYPE: &str = "application/vnd.dev.sigstore.bundle";
 const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
-/// A statement with another predicate is an attestation, such as a list of vulnerabilities, and approves nothing.
+/// The in-toto predicate type of a signature. Any other predicate is an attestation, such as a vulnerability
+/// report, and doesn't approve the image.
 const SIGNING_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
-/// How many of the manifests that refer to an image are looked at.
+/// Maximum number of an image's referrers that are checked for signatures.
 const REFERRERS_MAX: usize = 100;
 
-/// Public keys, of which one must have signed an image.
+/// A set of trusted public keys. An image must be signed by at least one of them.
 #[derive(Debug)]
 pub struct Keys(Vec<UnparsedPublicKey<Vec<u8>>>);
 
 impl Keys {
-    /// Reads one or more keys as `cosign generate-key-pair` makes them.
+    /// Parses one or more PEM public keys, as created by `cosign generate-key-pair`.
     pub fn from_pem(pem: &str) -> Result<Keys, RegistryError> {
-        // What stands before the point in the SubjectPublicKeyInfo of a P-256 key (RFC 5480).
+        // The DER bytes that precede the curve point in a P-256 SubjectPublicKeyInfo (RFC 5480).
         let prefix = [&[0x30, 0x59, 0x30, 0x13], alg_id::ECDSA_P256.as_ref(), &[0x03, 0x42, 0x00]].concat();
         let keys = SubjectPublicKeyInfoDer::pem_slice_iter(pem.as_bytes()).map(|key| {
             Some(UnparsedPublicKey::new(
@@ -43,7 +45,7 @@ impl Keys {
             ))
         });
         let keys = keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty());
-        let why = "a key for signatures must be a public key of ECDSA P-256 in PEM, such as cosign.pub";
+        let why = "invalid signature key: expected an ECDSA P-256 public key in PEM format, such as cosign.pub";
         keys.map(Keys).ok_or_else(|| RegistryError::Settings(why.into()))
     }
 
@@ -73,7 +75,8 @@ impl Keys {
 }
 
 impl Repository {
-    /// Fails unless one of the keys has signed one of the digests: that of an image's index, or of its manifest.
+    /// Verifies that a trusted key has signed at least one of `digests`, which are those of an image's index
+    /// and manifest.
     pub async fn verify(&self, digests: &[Digest], keys: &Keys) -> Result<(), RegistryError> {
         let mut others = 0;
         for digest in digests {
@@ -92,7 +95,8 @@ impl Repository {
         Err(RegistryError::Unsigned(others))
     }
 
-    /// The blobs that may be signatures of a manifest, the smallest first: attestations are large.
+    /// Returns the blobs that may be signatures of a manifest. Sorted smallest first, because attestations
+    /// are large.
     async fn signatures(&self, digest: &Digest) -> Result<Vec<Descriptor>, RegistryError> {
         let mut names = vec![format!("sha256-{}.sig", digest.hex())];
         let referrers = self.referrers(digest).await?.and_then(|index| index.manifests).unwrap_or_default();
@@ -106,7 +110,8 @@ impl Repository {
         Ok(blobs)
     }
 
-    /// The index of the manifests that refer to one. A registry that doesn't know this request has the index under a tag.
+    /// Fetches the index of a manifest's referrers. Falls back to the tag schema for a registry without the
+    /// referrers API.
     async fn referrers(&self, digest: &Digest) -> Result<Option<Manifest>, RegistryError> {
         match self.registry.read(self.url(&format!("referrers/{digest}"))?).await {
             Ok(index) => Ok(serde_json::from_slice(&index).ok()),
@@ -138,7 +143,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 mod tests {
     use super::*;
 
-    // cosign 3.0.4 has made these keys and signatures.
+    // These keys and signatures were generated with cosign 3.0.4.
     const KEY: &str = include_str!("../testdata/cosign.pub");
     const OTHER_KEY: &str = include_str!("../testdata/other.pub");
     const BUNDLE: &[u8] = include_bytes!("../testdata/bundle.json");

@@ -1,4 +1,4 @@
-//! Which certificates of registries are trusted: those of the machine's authorities, and of the user's own.
+//! TLS configuration for registries: trusts the system's CAs and any user-supplied certificates.
 
 use std::sync::Arc;
 
@@ -12,9 +12,10 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 
 use crate::error::RegistryError;
 
-/// Makes the settings of TLS. They offer no HTTP/2, so each layer gets a connection of its own.
+/// Builds the TLS client configuration. HTTP/2 is not offered, so each layer download gets its own
+/// connection.
 pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryError> {
-    let unusable = || RegistryError::Settings("the authority's file has no usable certificate in PEM".into());
+    let unusable = || RegistryError::Settings("the CA file contains no valid PEM certificate".into());
     let own: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authorities_pem.as_bytes()).collect();
     let own = own.map_err(|_| unusable())?;
     let mut roots = RootCertStore::empty();
@@ -29,8 +30,9 @@ pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryErro
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(trust)).with_no_client_auth())
 }
 
-/// Verifies as rustls does, with one exception. `openssl req -x509` makes a certificate that is its own authority, and many
-/// private registries have one. rustls refuses an authority as a server; here it is taken if the user has named exactly it.
+/// Verifies server certificates like rustls, with one exception. Many private registries use a self-signed CA
+/// certificate from `openssl req -x509`, which rustls rejects as a server certificate. This verifier accepts
+/// it if the user supplied exactly that certificate.
 #[derive(Debug)]
 struct Trust {
     roots: RootCertStore,
@@ -50,7 +52,7 @@ impl ServerCertVerifier for Trust {
         let parsed = ParsedCertificate::try_from(server)?;
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)
         {
-            // A certificate that has expired has an error of its own, and stays refused.
+            // An expired certificate has a different error and is still rejected.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.own.contains(server) => {}
             verified => verified?,
         }

@@ -1,4 +1,5 @@
-//! How long each step of a container's life takes, and what its shim weighs. (`make bench` compares the whole with runc.)
+//! Benchmarks each container lifecycle step and the shim's memory usage. (`make bench` compares the total
+//! with runc.)
 //!
 //! `cargo bench -p container-runtime`. Needs root and `/bin/busybox` (busybox-static).
 
@@ -29,14 +30,14 @@ fn main() -> ExitCode {
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// The times of many rounds, by step.
+/// Durations of each lifecycle step across all rounds.
 #[derive(Default)]
 struct Times {
     create: Vec<Duration>,
     start: Vec<Duration>,
     end: Vec<Duration>,
     delete: Vec<Duration>,
-    /// Create, start and delete, without waiting for the program's own end.
+    /// Create, start and delete, excluding the wait for the process to exit.
     whole: Vec<Duration>,
 }
 
@@ -83,7 +84,7 @@ fn run(runtime: &Runtime, bundle: &Bundle, times: &mut Times) -> Result<()> {
     let mut events = container.events()?;
     container.start()?;
     let started = Instant::now();
-    while !matches!(events.next()?.ok_or("the shim ended")?, Event::Exited { .. }) {}
+    while !matches!(events.next()?.ok_or("shim exited unexpectedly")?, Event::Exited { .. }) {}
     let ended = Instant::now();
     runtime.delete(&bundle.instance)?;
     times.add([begun, created, started, ended, Instant::now()]);

@@ -1,7 +1,7 @@
-//! What to run: an OCI runtime specification plus what it leaves open (id range, layers, cgroup, logs).
+//! The container bundle: an OCI runtime spec plus Dray's own settings (ID range, layers, cgroup, logs).
 //!
-//! A [`Bundle`] is a value. It is written to `spec.json` in the instance's directory before anything happens, so that
-//! the shim, a restarted agent and a restore all read the same. Nothing here touches the kernel.
+//! A [`Bundle`] is plain data. It is written to `spec.json` in the instance directory first, so the shim, a
+//! restarted agent and a restore all see the same configuration. This module does not touch the kernel.
 
 use crate::id::InstanceId;
 use std::path::{Path, PathBuf};
@@ -14,31 +14,32 @@ use serde::{Deserialize, Serialize};
 use crate::cgroup::Cgroup;
 use crate::spec::STDIN_ANNOTATION;
 
-/// A range of user and group ids of the node that a container's ids `0..size` are mapped to.
+/// A user namespace mapping from the container's UIDs and GIDs `0..size` to a range of host IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdMap {
-    /// The user and group id on the node that the container's root has.
+    /// The host UID and GID of the container's root user.
     pub base: u32,
     /// The number of ids in the range.
     pub size: u32,
-    /// Ids of the container beyond `size`, followed by zeros. See [`IdMap::with_high`].
+    /// Additional container IDs above `size`, padded with zeros. See [`IdMap::with_high`].
     high: [u32; IdMap::HIGH_MAX],
 }
 
 impl IdMap {
-    /// How many ids beyond its range a container can have.
+    /// Maximum number of container IDs that can be mapped above the regular range.
     pub const HIGH_MAX: usize = 32;
-    /// The first id that gives its place to a high one. Neither Debian nor systemd hands out the ids from here on.
+    /// The first of the container IDs whose host IDs are reassigned to high IDs. Neither Debian nor systemd
+    /// allocates these.
     const DISPLACED: u32 = 61_100;
 
-    /// The usual range: 65536 ids from `base`.
+    /// Creates the default mapping of 65536 IDs starting at host ID `base`.
     #[must_use]
     pub fn at(base: u32) -> Self {
         Self { base, size: 65536, high: [0; Self::HIGH_MAX] }
     }
 
-    /// Also maps the first [`Self::HIGH_MAX`] of these ids that lie beyond the range. The range on the node doesn't grow:
-    /// each high id takes the place of an id from 61100 on, which the container then lacks.
+    /// Also maps the first [`Self::HIGH_MAX`] of `ids` that are above the regular range. The host range does
+    /// not grow: each high ID displaces a container ID from 61100 upward, which becomes unmapped.
     #[must_use]
     pub fn with_high(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
         for id in ids {
@@ -52,13 +53,13 @@ impl IdMap {
         self
     }
 
-    /// Whether the container has this user id, and this group id.
+    /// Whether `id` is mapped in the container, as both a UID and a GID.
     #[must_use]
     pub fn has(&self, id: u32) -> bool {
         self.extents().iter().any(|[first, _, count]| (*first..first + count).contains(&id))
     }
 
-    /// The lines of `uid_map` (user_namespaces(7)): the first id in the container, the first on the node, and how many.
+    /// Returns the `uid_map` lines (user_namespaces(7)) as `[container ID, host ID, count]`.
     #[must_use]
     pub fn extents(&self) -> Vec<[u32; 3]> {
         let high = self.high.iter().take_while(|id| **id != 0).zip(Self::DISPLACED..);
@@ -70,11 +71,11 @@ impl IdMap {
     }
 }
 
-/// How much of a container's output is kept.
+/// Log rotation limits of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
-    /// The shim begins another log file before one grows beyond this size. When a container moves, its last log file is
-    /// read as a whole while the container is frozen.
+    /// Size at which the shim rotates the log file. During a migration, the last log file is read in full
+    /// while the container is frozen.
     pub file_bytes: u64,
     /// The number of log files kept, the one being written included. At least 1.
     pub files: u32,
@@ -86,12 +87,13 @@ impl Default for LogLimits {
     }
 }
 
-/// A small file written into the root file system before the first start (for example `/etc/hosts`).
+/// A small file written into the root filesystem before the first start, such as `/etc/hosts`.
 ///
-/// It becomes part of the upper directory, so it moves with the container. A restore doesn't write it again.
+/// The file lives in the overlayfs upper directory, so it migrates with the container and is not rewritten on
+/// restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedFile {
-    /// Absolute path as the container sees it; missing directories are made.
+    /// Absolute path inside the container. Missing parent directories are created.
     pub path: PathBuf,
     /// The file's content.
     pub content: SeedContent,
@@ -107,27 +109,27 @@ pub enum SeedContent {
     Executable(PathBuf),
 }
 
-/// What a container is to the other containers of its task.
+/// The role of a container within its task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// The task has no other container.
+    /// The only container of its task.
     #[default]
     Alone,
-    /// The others share this container's namespaces. Its program is looked up only when it is started, because an init container
-    /// may bring the program.
+    /// The main container, whose namespaces the others join. Its executable is resolved only at start,
+    /// because an init container may provide it.
     Main,
-    /// The container shares namespaces of the main container, which must have been made before.
+    /// A sidecar or init container that joins namespaces of the main container, which must already exist.
     Companion {
-        /// The main container.
         main: InstanceId,
-        /// What is shared.
+        /// The namespaces shared with the main container.
         shares: Shares,
     },
 }
 
 impl Role {
-    /// What the container shares with the main container, unless it is the main container.
+    /// Returns the namespaces that a secondary container shares with the main container, or `None` for other
+    /// roles.
     #[must_use]
     pub fn shares(&self) -> Option<Shares> {
         match self {
@@ -140,16 +142,15 @@ impl Role {
 /// Everything the runtime must know to run one container.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Bundle {
-    /// The container's id.
     pub instance: InstanceId,
-    /// What to run, as an OCI runtime specification. The runtime honours process, root.readonly, hostname, mounts, and
-    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. The namespaces follow
-    /// from `role`.
+    /// The OCI runtime spec. The runtime honors process, root.readonly, hostname, mounts, and
+    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. Namespaces are
+    /// derived from `role`.
     pub spec: Spec,
-    /// The user as the image or the workload wrote it (`name`, `uid`, `name:group`, `uid:gid`), looked up in the
-    /// container's own `/etc/passwd`; `None` takes the numbers in the specification.
+    /// The user from the image or workload (`name`, `uid`, `name:group`, `uid:gid`), resolved in the
+    /// container's `/etc/passwd`. `None` uses the numeric IDs in the spec.
     pub user: Option<String>,
-    /// The private id range; `None` keeps the node's user namespace.
+    /// The user namespace mapping. `None` runs the container in the host's user namespace.
     pub idmap: Option<IdMap>,
     /// Read-only layer directories, lowest first.
     pub layers: Vec<PathBuf>,
@@ -157,23 +158,21 @@ pub struct Bundle {
     pub writable_dir: PathBuf,
     /// The container's cgroup, see [`crate::CgroupRoot::instance`].
     pub cgroup: Cgroup,
-    /// What the container is to the other containers of its task.
     pub role: Role,
-    /// How much output is kept.
     pub logs: LogLimits,
     /// Files to write before the first start.
     pub files: Vec<SeedFile>,
-    /// The link of the node that leads to the container. It is down while the container is frozen because its lease has run out, so
-    /// that nobody takes it for alive.
+    /// The container's host-side network interface. It is set down while the container is frozen on lease
+    /// expiry, so that peers don't consider the container alive.
     pub link: Option<String>,
-    /// A file in memory with further variables, each as `NAME=value` and a NUL byte. They stay out of the bundle's own file,
-    /// which is on the disk.
+    /// Path of an in-memory file with secret environment variables, as NUL-terminated `NAME=value` entries.
+    /// This keeps them out of the on-disk bundle file.
     pub secret_env: Option<PathBuf>,
 }
 
 impl Bundle {
-    /// Adds the variables of [`Bundle::secret_env`] to the specification. The caller must not write the bundle to a file
-    /// afterwards, and its process leaves no core dump from now on.
+    /// Merges [`Bundle::secret_env`] into the spec and disables core dumps for the calling process. The
+    /// bundle must not be written to disk afterwards.
     pub(crate) fn load_secret_env(&mut self) -> io::Result<()> {
         let (Some(file), Some(process)) = (&self.secret_env, self.spec.process_mut()) else { return Ok(()) };
         nix::sys::prctl::set_dumpable(false)?;
@@ -183,7 +182,7 @@ impl Bundle {
         Ok(())
     }
 
-    /// Whether the container's program has a terminal.
+    /// Whether the container's process has a TTY.
     pub(crate) fn has_terminal(&self) -> bool {
         self.spec.process().as_ref().is_some_and(|process| process.terminal() == Some(true))
     }
@@ -194,7 +193,7 @@ impl Bundle {
         is_open && !self.has_terminal()
     }
 
-    /// The overlay's upper directory. It holds what the container has changed, with the ids that the container sees.
+    /// The overlayfs upper directory, which holds the container's changes with container-side owner IDs.
     #[must_use]
     pub fn upper_dir(&self) -> PathBuf {
         self.writable_dir.join("upper")
@@ -206,8 +205,8 @@ impl Bundle {
         self.writable_dir.join("work")
     }
 
-    /// The user and group id on the node that the container's root has. What the runtime makes for the container
-    /// belongs to it.
+    /// The host UID and GID of the container's root user, which owns the files that the runtime creates for
+    /// the container.
     #[must_use]
     pub fn root_id(&self) -> u32 {
         self.idmap.map_or(0, |map| map.base)
@@ -217,7 +216,7 @@ impl Bundle {
 /// The file in an instance's directory that holds its [`Bundle`].
 pub const SPEC_FILE: &str = "spec.json";
 
-/// The instance's specification. `None` if it hasn't been written yet.
+/// Reads the instance's bundle. `None` if it has not been written yet.
 pub(crate) fn read_bundle(instance_dir: &Path) -> Option<Bundle> {
     serde_json::from_slice(&fs::read(instance_dir.join(SPEC_FILE)).ok()?).ok()
 }

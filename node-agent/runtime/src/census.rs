@@ -1,4 +1,5 @@
-//! The processes of a container, read from the node's `/proc`. Nothing runs in the container for this.
+//! Lists a container's processes and their usage from the host's `/proc`, without running anything in the
+//! container.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -7,37 +8,32 @@ use procfs::process::Process;
 
 use crate::cgroup::{Cgroup, CgroupError, Io};
 
-/// How much of a command line is read.
+/// Maximum number of bytes read from a process's command line.
 const COMMAND_BYTES_MAX: u64 = 512;
-/// How much of `/proc/<pid>/status` is read. A long list of groups comes before the pids.
+/// Maximum number of bytes read from `/proc/<pid>/status`. A long group list may precede the PID lines.
 const STATUS_BYTES_MAX: u64 = 1 << 20;
 
 /// One process of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessFacts {
-    /// The pid as the container sees it.
+    /// The PID in the container's PID namespace.
     pub pid: u32,
-    /// The parent's pid as the container sees it. Zero if the parent is outside.
+    /// The parent's PID in the container's PID namespace, or zero if the parent is outside the container.
     pub parent: u32,
-    /// The effective user id as the container sees it.
+    /// The effective UID inside the container.
     pub uid: u32,
-    /// The state's letter, as in ps(1).
+    /// The process state code, as in ps(1).
     pub state: char,
-    /// The number of threads.
     pub threads: u64,
-    /// The processor time used on this node, in milliseconds.
+    /// CPU time used on this node, in milliseconds.
     pub cpu_ms: u64,
-    /// The resident memory, in bytes.
     pub resident_bytes: u64,
-    /// The beginning of the command line.
+    /// The command line, truncated if long.
     pub command: String,
 }
 
 impl Cgroup {
-    /// The container's processes, ordered by pid.
-    ///
-    /// # Errors
-    /// When the cgroup can't be read.
+    /// Lists the container's processes, ordered by PID.
     pub fn processes(&self) -> Result<Vec<ProcessFacts>, CgroupError> {
         let found: BTreeMap<_, _> =
             self.open_processes()?.filter_map(|one| Some((one.pid, facts(&one)?))).collect();
@@ -50,8 +46,8 @@ impl Cgroup {
         Ok(all)
     }
 
-    /// What the processes, and the children that they have waited for, have read from disks and written. This is for nodes
-    /// whose cgroups don't count that.
+    /// Sums the disk I/O of the container's processes and their reaped children. A fallback for nodes without
+    /// cgroup I/O accounting.
     #[must_use]
     pub fn io_of_processes(&self) -> Option<Io> {
         let each = self.open_processes().ok()?.filter_map(|process| process.io().ok());
@@ -60,7 +56,7 @@ impl Cgroup {
         Some(Io { read_bytes, written_bytes })
     }
 
-    /// How many bytes the container's network has received and sent, without its loopback.
+    /// Returns the container's (received, sent) network bytes, excluding loopback.
     #[must_use]
     pub fn network_bytes(&self) -> Option<(u64, u64)> {
         let links = self.open_processes().ok()?.find_map(|process| process.dev_status().ok())?;
@@ -73,7 +69,7 @@ impl Cgroup {
     }
 }
 
-/// A process, and its parent's pid on the node. `None` if the process has ended.
+/// Returns the host PID of a process's parent and the process's details, or `None` if it has exited.
 fn facts(process: &Process) -> Option<(i32, ProcessFacts)> {
     let stat = process.stat().ok()?;
     let status = text(process, "status", STATUS_BYTES_MAX)?;
@@ -92,7 +88,7 @@ fn facts(process: &Process) -> Option<(i32, ProcessFacts)> {
     Some((stat.ppid, facts))
 }
 
-/// Translates an id of the node by the lines of a `uid_map` (user_namespaces(7)).
+/// Translates a host ID to a container ID using the contents of a `uid_map` (user_namespaces(7)).
 fn id_inside(map: &str, id: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().flat_map(str::parse::<u32>);
@@ -101,7 +97,8 @@ fn id_inside(map: &str, id: u32) -> Option<u32> {
     })
 }
 
-/// Reads a file of a process. The parsers of `procfs` fail on a name that isn't UTF-8, by which a process could hide.
+/// Reads a `/proc/<pid>` file as lossy UTF-8. The `procfs` parsers fail on non-UTF-8 names, which would let a
+/// process hide.
 fn text(process: &Process, file: &str, bytes_max: u64) -> Option<String> {
     let mut bytes = Vec::new();
     process.open_relative(file).ok()?.take(bytes_max).read_to_end(&mut bytes).ok()?;

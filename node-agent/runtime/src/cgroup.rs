@@ -1,13 +1,13 @@
-//! One container's cgroup, whatever the node's layout: v1 hierarchies, hybrid, or the pure v2 tree.
+//! Container cgroups on v1, hybrid and v2 (unified) hosts.
 //!
-//! [`Cgroup`] is a value (directories per hierarchy) and serializes, so a shim and a later agent find the same one.
-//! [`CgroupRoot`] finds out the layout, and in which directories the containers' cgroups are. Freezing and killing use
-//! the v2 hierarchy wherever one is mounted, even an empty one beside v1 controllers: there a frozen process still dies
-//! of SIGKILL, and `cgroup.kill` is atomic.
+//! [`Cgroup`] is a serializable list of directories, one per hierarchy, so the shim and a restarted agent
+//! refer to the same cgroup. [`CgroupRoot`] detects the host's layout and the parent cgroup of all
+//! containers. Freezing and killing use the v2 hierarchy whenever one is mounted, even if all controllers are
+//! on v1: on v2, a frozen process still dies from SIGKILL, and `cgroup.kill` is atomic.
 //!
-//! Limits and what a container uses go through the crate `cgroups-rs`. Making a cgroup, being born in it and freezing
-//! it don't: the crate looks for hierarchies by itself, moves processes (which is slow, see [`Entry`]), and doesn't
-//! wait until a frozen process stands still.
+//! Limits and usage go through the `cgroups-rs` crate. Creating, joining and freezing a cgroup do not,
+//! because that crate discovers hierarchies on its own, moves processes between cgroups (which is slow, see
+//! [`Entry`]), and does not wait for a freeze to complete.
 
 mod control;
 mod devices;
@@ -33,42 +33,41 @@ pub use layout::{CgroupRoot, LayoutError};
 pub use limits::{CpuClass, CpuQuota, Limits};
 pub use usage::{Io, Pressure, Usage};
 
-/// What a hierarchy is used for.
+/// A cgroup controller that the runtime uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Controller {
-    /// Share and quota of CPU time.
+    /// CPU weight and quota.
     Cpu,
-    /// Accounting of CPU time.
+    /// CPU time accounting.
     Cpuacct,
-    /// Limit and accounting of memory.
+    /// Memory limits and accounting.
     Memory,
-    /// Limit of the number of processes.
+    /// Process count limit.
     Pids,
-    /// Limits and accounting of block I/O.
+    /// Block I/O limits and accounting.
     Io,
-    /// Stopping all processes.
+    /// Freezing and thawing of all processes.
     Freezer,
-    /// Which devices may be opened. Only a node without the v2 tree has a hierarchy for this.
+    /// Device access control. Used only on nodes without a v2 hierarchy.
     Devices,
 }
 
-/// The interface a hierarchy speaks.
+/// The cgroup API version of a hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Version {
     /// One hierarchy per controller.
     V1,
-    /// The one tree.
+    /// The unified hierarchy.
     V2,
 }
 
-/// A directory in one hierarchy.
+/// A cgroup's directory in one mounted hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hierarchy {
-    /// The interface that the hierarchy speaks.
     pub version: Version,
-    /// What the runtime uses the hierarchy for.
+    /// The controllers that the runtime uses in this hierarchy.
     pub controllers: Vec<Controller>,
     /// Where the hierarchy's root is mounted.
     pub mount_point: PathBuf,
@@ -76,7 +75,7 @@ pub struct Hierarchy {
     pub dir: PathBuf,
 }
 
-/// The controllers of `cgroups-rs`, on this directory and no other.
+/// Accessors for `cgroups-rs` controllers, each bound to this hierarchy's directory.
 impl Hierarchy {
     fn cpu(&self) -> CpuController {
         CpuController::new(self.dir.clone(), self.version == Version::V2)
@@ -90,7 +89,8 @@ impl Hierarchy {
         PidController::new(self.dir.clone(), self.version == Version::V2)
     }
 
-    /// The memory that can't be taken from the processes without ending them, if the kernel tells it.
+    /// Returns the cgroup's anonymous memory, which cannot be reclaimed without killing processes, if the
+    /// kernel reports it.
     fn anonymous_bytes(&self) -> Option<u64> {
         let field = if self.version == Version::V1 { "total_rss" } else { "anon" };
         let stat = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
@@ -98,7 +98,8 @@ impl Hierarchy {
         fields.find(|(name, _)| *name == field)?.1.parse().ok()
     }
 
-    /// Names the file that such a controller couldn't use; of one that it couldn't read it knows the directory alone.
+    /// Converts a `cgroups-rs` error to a [`CgroupError`]. Write errors name the file. For read errors only
+    /// the directory is known.
     fn failed(&self) -> impl Fn(cgroups_rs::error::Error) -> CgroupError + '_ {
         |error| match error.kind() {
             ErrorKind::WriteFailed(file, _value) => {
@@ -109,17 +110,17 @@ impl Hierarchy {
     }
 }
 
-/// The kernel's answer within an error of `cgroups-rs`.
+/// Extracts the OS error from a `cgroups-rs` error.
 fn system_error(error: &cgroups_rs::error::Error) -> io::Error {
     let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
     let errno = cause.and_then(io::Error::raw_os_error);
     errno.map_or_else(|| io::Error::other(error.to_string()), io::Error::from_raw_os_error)
 }
 
-/// One cgroup: a directory in each hierarchy that we use.
+/// A cgroup, represented by its directory in each hierarchy that the runtime uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cgroup {
-    /// The hierarchies. A controller is in one of them at most.
+    /// Each controller appears in at most one hierarchy.
     pub hierarchies: Vec<Hierarchy>,
 }
 
@@ -140,7 +141,7 @@ impl Cgroup {
         self.hierarchies.iter().find(|hierarchy| hierarchy.controllers.contains(&controller))
     }
 
-    /// The v2 tree, if it is the only hierarchy.
+    /// Returns the v2 hierarchy if it is the only one.
     pub(crate) fn unified(&self) -> Option<&Hierarchy> {
         match self.hierarchies.as_slice() {
             [only] if only.version == Version::V2 => Some(only),
@@ -149,5 +150,5 @@ impl Cgroup {
     }
 }
 
-/// How many processes and threads a container may have, if the workload doesn't say.
+/// Default limit on a container's processes and threads.
 pub(crate) const PIDS: u64 = 4096;

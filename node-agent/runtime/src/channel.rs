@@ -1,4 +1,4 @@
-//! Packets between agent and shim: one JSON message each, over `SOCK_SEQPACKET`.
+//! The transport between agent and shim: one JSON message per `SOCK_SEQPACKET` packet.
 
 use std::fs::Permissions;
 use std::io;
@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 
 use crate::protocol::{MESSAGE_BYTES_MAX, SOCKET_FILE};
 
-/// The kernel sends no more descriptors along with a message (`SCM_MAX_FD`).
+/// Maximum number of descriptors per message (the kernel's `SCM_MAX_FD`).
 const FDS_MAX: usize = 253;
 
 /// One end of a connection.
@@ -38,7 +38,7 @@ impl AsFd for Channel {
 }
 
 impl Channel {
-    /// The socket: another conversation goes on on it.
+    /// Returns the underlying socket, so it can be reused for another protocol.
     pub(crate) fn into_fd(self) -> OwnedFd {
         self.fd
     }
@@ -48,16 +48,17 @@ impl Channel {
         Self { fd }
     }
 
-    /// Connects to the shim in `run_dir`. One that accepts nobody is waited for no longer than `patience`.
+    /// Connects to the shim in `run_dir`, waiting at most `patience` if the shim is not accepting
+    /// connections.
     pub(crate) fn connect(run_dir: &Path, patience: Duration) -> io::Result<Self> {
         let fd = new_socket(SockFlag::SOCK_CLOEXEC)?;
-        // That of sending counts for connecting, too (socket(7)).
+        // The send timeout also applies to connect (socket(7)).
         setsockopt(&fd, sockopt::SendTimeout, &time_value(patience))?;
         with_address(run_dir, |address| connect(fd.as_raw_fd(), address))?;
         Ok(Self { fd })
     }
 
-    /// How long sending and receiving may block.
+    /// Sets the send and receive timeouts.
     pub(crate) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         setsockopt(&self.fd, sockopt::ReceiveTimeout, &time_value(timeout))?;
         Ok(setsockopt(&self.fd, sockopt::SendTimeout, &time_value(timeout))?)
@@ -70,7 +71,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Receives one message; `None` when the other side has closed.
+    /// Receives one message. Returns `None` if the peer has closed the connection.
     pub(crate) fn receive<M: DeserializeOwned>(&self) -> io::Result<Option<M>> {
         let mut buffer = vec![0; self.next_length()?];
         if buffer.is_empty() {
@@ -80,11 +81,12 @@ impl Channel {
         Ok(Some(serde_json::from_slice(&buffer[..length])?))
     }
 
-    /// The length of the message that is next, or 0 when there is none any more. Blocks for it.
+    /// Blocks until the next message arrives and returns its length, or 0 at end of stream.
     fn next_length(&self) -> io::Result<usize> {
         let look = || recv(self.fd.as_raw_fd(), &mut [], MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC);
         let length = match look() {
-            // Said once when the other side closed without reading all; what it sent before is still to be had.
+            // Reported once if the peer closed with unread data. Messages that it sent earlier are still
+            // readable.
             Err(Errno::ECONNRESET) => look()?,
             looked => looked?,
         };
@@ -104,7 +106,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Receives one message with the descriptors that came along.
+    /// Receives one message and its attached descriptors.
     pub(crate) fn receive_with<M: DeserializeOwned>(&self) -> io::Result<(Option<M>, Vec<OwnedFd>)> {
         let mut buffer = vec![0; self.next_length()?];
         let mut space = cmsg_space!([RawFd; FDS_MAX]);
@@ -123,7 +125,7 @@ impl Channel {
         }
     }
 
-    /// Ends the conversation: the other side receives no more.
+    /// Shuts down the connection in both directions.
     pub(crate) fn shut_down(&self) -> io::Result<()> {
         Ok(shutdown(self.fd.as_raw_fd(), Shutdown::Both)?)
     }
@@ -137,13 +139,14 @@ pub(crate) fn listen_in(run_dir: &Path) -> io::Result<OwnedFd> {
     }
     let fd = new_socket(SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK)?;
     with_address(run_dir, |address| bind(fd.as_raw_fd(), address))?;
-    // Who may write to it may do anything to the container. Nobody can connect before we listen.
+    // Write access to the socket grants full control of the container. There is no race, since nobody can
+    // connect before `listen`.
     std::fs::set_permissions(run_dir.join(SOCKET_FILE), Permissions::from_mode(0o600))?;
     listen(&fd, Backlog::new(64)?)?;
     Ok(fd)
 }
 
-/// Accepts one connection, if one waits.
+/// Accepts a pending connection, if any.
 pub(crate) fn accept(listener: &OwnedFd) -> io::Result<Option<Channel>> {
     match accept4(listener.as_raw_fd(), SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK) {
         Ok(fd) => Ok(Some(Channel::new(crate::sys::own(fd)))),
@@ -160,7 +163,8 @@ fn new_socket(flags: SockFlag) -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Unix, SockType::SeqPacket, flags, None)?)
 }
 
-/// Calls `act` with the socket's address, by way of the directory's fd: a socket's path may have 107 bytes, ours more.
+/// Calls `act` with the shim's socket address, expressed via `/proc/self/fd` because the real path may exceed
+/// the 107-byte limit.
 fn with_address(run_dir: &Path, act: impl FnOnce(&UnixAddr) -> nix::Result<()>) -> io::Result<()> {
     let dir =
         rustix::fs::openat(CWD, run_dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;

@@ -1,8 +1,8 @@
-//! The agent's side: makes, finds and removes containers. Every call blocks, and is short unless its description says
-//! otherwise.
+//! The agent-facing API to create, adopt and delete containers. All calls block, and return quickly unless
+//! documented otherwise.
 //!
-//! A [`Runtime`] holds two directories and the program to re-exec, and nothing else. All that is known of containers is
-//! on disk and in their shims, so an agent may be killed at any moment and the next one goes on.
+//! A [`Runtime`] holds only two directories and the binary to re-exec. All container state lives on disk and
+//! in the shims, so the agent can be killed at any time and a new one can take over.
 
 mod container;
 mod delete;
@@ -31,13 +31,13 @@ pub use container::{Attachment, Container};
 pub use delete::DeleteError;
 pub use events::Events;
 
-/// The file in an instance's directory to which its shim writes its own errors.
+/// The file in an instance's directory that receives the shim's stderr.
 const SHIM_LOG: &str = "shim.log";
 
-/// How much of the end of a shim's log [`Runtime::last_words`] returns.
+/// Maximum number of bytes that [`Runtime::last_words`] returns from the end of the shim's log.
 const LAST_WORDS_BYTES: usize = 2048;
 
-/// The containers of one node.
+/// Manages the containers of one node.
 #[derive(Debug)]
 pub struct Runtime {
     containers_dir: PathBuf,
@@ -45,59 +45,50 @@ pub struct Runtime {
     program: Program,
 }
 
-/// Why a container couldn't be made.
+/// An error from creating a container.
 #[derive(Debug, Error)]
 pub enum CreateError {
-    /// The instance has a container already.
-    #[error("container {instance} exists already")]
+    #[error("container {instance} already exists")]
     Exists {
-        /// The instance.
         instance: InstanceId,
     },
-    /// A directory or file couldn't be made.
-    #[error("create {path}")]
+    #[error("failed to create {path}")]
     Path {
-        /// The directory or file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// The shim's process couldn't be started.
-    #[error("start the shim")]
+    #[error("failed to start the shim")]
     Spawn(#[source] io::Error),
-    /// The shim couldn't be asked, or refused.
+    /// The request to the shim failed or was rejected.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
-/// What [`Runtime::adopt`] found of an instance.
+/// The result of [`Runtime::adopt`].
 #[derive(Debug)]
 pub enum Adopted {
-    /// The shim answers. With its container and its state.
+    /// The shim is running and reported this state.
     Live(Container, Box<State>),
-    /// The shim is gone, and with it every process of the container. With the last record, if there was one.
+    /// The shim and all container processes have exited. Holds the last persisted state, if any.
     Dead(Option<Box<State>>),
 }
 
-/// Why nothing can be said of an instance.
+/// An error from adopting a container, whose state is therefore unknown.
 #[derive(Debug, Error)]
 pub enum AdoptError {
-    /// The instance's record can't be read.
+    /// The persisted state is unreadable.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The shim may live, but doesn't answer.
+    /// The shim may be alive but does not respond.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
 impl Runtime {
-    /// A runtime over two directories, each of which gets one directory for each instance. They are made as needed. The
-    /// parents of `run_dir` must be searchable by all users (best with mode 0711). Shims re-exec the calling program,
-    /// whose `main` must begin with [`crate::dispatch`].
-    ///
-    /// # Errors
-    /// When the program can't be opened.
+    /// Creates a runtime that keeps a subdirectory per instance in `containers_dir` and `run_dir`, creating
+    /// both as needed. The parents of `run_dir` must be searchable by all users (preferably mode 0711). Shims
+    /// re-exec the current binary, whose `main` must call [`crate::dispatch`] first.
     pub fn new(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
@@ -105,10 +96,8 @@ impl Runtime {
         Self::with_program(containers_dir, run_dir, Path::new("/proc/self/exe"))
     }
 
-    /// A runtime as by [`Runtime::new`], whose shims run `program`. Its `main` must begin with [`crate::dispatch`].
-    ///
-    /// # Errors
-    /// When the program can't be opened.
+    /// Like [`Runtime::new`], but shims run the given binary, whose `main` must call [`crate::dispatch`]
+    /// first.
     pub fn with_program(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
@@ -118,22 +107,19 @@ impl Runtime {
         Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), program })
     }
 
-    /// The directory of an instance that outlives a reboot.
+    /// The instance's persistent directory, which survives a reboot.
     #[must_use]
     pub fn instance_dir(&self, instance: &InstanceId) -> PathBuf {
         self.containers_dir.join(instance.as_str())
     }
 
-    /// The directory of an instance that is worth nothing after a reboot.
+    /// The instance's runtime directory, whose contents are invalid after a reboot.
     #[must_use]
     pub fn instance_run_dir(&self, instance: &InstanceId) -> PathBuf {
         self.run_dir.join(instance.as_str())
     }
 
-    /// The instances that have a directory, whatever their state.
-    ///
-    /// # Errors
-    /// When the directory can't be read.
+    /// Lists all instances that have a directory, in any state.
     pub fn list(&self) -> io::Result<Vec<InstanceId>> {
         let mut instances = Vec::new();
         let entries = match fs::read_dir(&self.containers_dir) {
@@ -148,30 +134,28 @@ impl Runtime {
         Ok(instances)
     }
 
-    /// Makes a container that waits for [`Container::start`]. Its namespaces exist (see [`Container::init`]), its
-    /// program doesn't run yet. After an error only directories are left; [`Runtime::delete`] removes them.
+    /// Creates a container that waits for [`Container::start`]. Its namespaces exist (see
+    /// [`Container::init`]) but its command is not running yet. On failure only directories remain, which
+    /// [`Runtime::delete`] removes.
     ///
     /// # Errors
-    /// When the instance exists, or a step fails. [`CreateError::Request`] with a [`crate::Refusal::Program`] means
-    /// that the workload or its image is at fault.
+    /// Fails if the instance already exists or a setup step fails. [`CreateError::Request`] with
+    /// [`crate::Refusal::Program`] means that the workload or its image is at fault.
     pub fn create(&self, bundle: &Bundle) -> Result<Container, CreateError> {
         self.launch(bundle, &Request::Create)
     }
 
-    /// Makes all that a restore needs (cgroup, mounts, a CRIU that waits), but no process of the container. Afterwards,
-    /// bring CRIU's images, the upper directory and the content of the tmpfs mounts ([`State::externals`]), and call
-    /// [`Container::restore`].
-    ///
-    /// # Errors
-    /// As [`Runtime::create`].
+    /// Prepares a restore: creates the cgroup and mounts and starts a waiting CRIU, but no container process.
+    /// The caller then provides the CRIU images, the upper directory and the tmpfs contents
+    /// ([`State::externals`]), and calls [`Container::restore`].
     pub fn prepare_restore(&self, bundle: &Bundle, order: &RestoreOrder) -> Result<Container, CreateError> {
         self.launch(bundle, &Request::Prepare(order.clone()))
     }
 
-    /// Finds an instance that an earlier agent (or this one) made.
+    /// Reconnects to an existing container, which a previous agent process may have created.
     ///
     /// # Errors
-    /// When its record can't be read, or its shim lives and doesn't answer.
+    /// Fails if the persisted state is unreadable, or the shim is alive but does not respond.
     pub fn adopt(&self, instance: &InstanceId) -> Result<Adopted, AdoptError> {
         let container =
             Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance));
@@ -182,16 +166,13 @@ impl Runtime {
         }
     }
 
-    /// The last record of an instance, whether its shim lives or not. `None` if there is no record.
-    ///
-    /// # Errors
-    /// When there is a record and it can't be read.
+    /// Reads an instance's last persisted state, whether or not its shim is alive. `None` if there is none.
     pub fn last_state(&self, instance: &InstanceId) -> Result<Option<State>, StateError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
-    /// The last errors that the instance's shim has written to its own log, to explain why it ended. `None` if it wrote
-    /// none.
+    /// Returns the tail of the shim's error log, to help explain why the shim exited. `None` if the log is
+    /// empty.
     #[must_use]
     pub fn last_words(&self, instance: &InstanceId) -> Option<String> {
         let said = fs::read(self.instance_dir(instance).join(SHIM_LOG)).ok()?;
@@ -199,12 +180,12 @@ impl Runtime {
         Some(String::from_utf8_lossy(end).trim().to_owned()).filter(|words| !words.is_empty())
     }
 
-    /// The program to re-exec.
+    /// The binary to re-exec for shims and helpers.
     pub(crate) fn program(&self) -> &Program {
         &self.program
     }
 
-    /// The ids of a container that has been created or prepared.
+    /// Returns the user namespace mapping of a created or prepared container.
     #[must_use]
     pub fn id_map(&self, instance: &InstanceId) -> Option<crate::IdMap> {
         read_bundle(&self.instance_dir(instance))?.idmap
@@ -216,7 +197,8 @@ impl Runtime {
             return Err(CreateError::Exists { instance: bundle.instance.clone() });
         }
         make_dir(&dir, 0o700)?;
-        // A restored init, which is nobody on the node, must reach the mounts staged below it.
+        // A restored init is unprivileged on the host, and must be able to reach the mounts staged under this
+        // directory.
         make_dir(&run_dir, 0o711)?;
         let listener = channel::listen_in(&run_dir).map_err(at(&run_dir))?;
         let spec = serde_json::to_vec(bundle).map_err(|cause| at(&dir)(cause.into()))?;
@@ -227,7 +209,7 @@ impl Runtime {
         Ok(container)
     }
 
-    /// Starts the shim with the listening socket as its standard input. Connecting works at once, before the shim is
+    /// Starts the shim with the listening socket as its stdin, so clients can connect before the shim is
     /// ready.
     fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), CreateError> {
         let log = dir.join(SHIM_LOG);
@@ -243,7 +225,8 @@ impl Runtime {
             .stdout(Stdio::null())
             .stderr(Stdio::from(stderr))
             .spawn();
-        // Dropping the handle neither kills nor reaps it: `delete` reaps by pidfd, and so does init after our death.
+        // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the host's
+        // init does if the agent exits.
         child.map(drop).map_err(CreateError::Spawn)
     }
 }

@@ -1,11 +1,12 @@
-//! Copies files out of a container and into it, as tar archives. The image needs no program for this.
+//! Copies files into and out of a container as tar archives, without requiring `tar` in the image.
 //!
-//! A helper, which is a re-exec of our own program, enters the container's user and mount namespaces. So the kernel resolves every
-//! path inside of the container's root, and the helper is nobody on the node. No path of the container is ever resolved on the node
-//! (CVE-2018-15664), and no program or library of the container is loaded (CVE-2019-14271).
+//! A helper process (a re-exec of this binary) joins the container's user and mount namespaces. The kernel
+//! then resolves all paths inside the container's root, and the helper is unprivileged on the host. Container
+//! paths are never resolved on the host (CVE-2018-15664), and no binary or library is loaded from the
+//! container (CVE-2019-14271).
 //!
-//! The helper stays outside of the container's pid namespace and cgroup. So the container can't see or signal the helper,
-//! `/proc/self` leads nowhere, and files can be copied while the container is frozen.
+//! The helper stays outside the container's PID namespace and cgroup. The container therefore cannot see or
+//! signal it, `/proc/self` does not resolve, and files can be copied while the container is frozen.
 
 use std::error::Error;
 use std::io::{self, BufWriter, Write};
@@ -35,45 +36,46 @@ use crate::sys::exit_now;
 const CAPABILITIES: [Capability; 4] =
     [Capability::CAP_CHOWN, Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER, Capability::CAP_FSETID];
 
-/// How many of the files that were left out the helper names.
+/// Maximum number of skipped files that the copy helper reports by name.
 const NAMED_MAX: usize = 20;
 
-/// What to copy. A relative path begins at the container's root.
+/// A request to copy files into or out of a container. Relative paths start at the container's root.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum CopyRequest {
-    /// The helper writes an archive to its standard output.
+    /// Copy out of the container. The helper writes a tar archive to its stdout.
     Out {
-        /// A file or a directory.
+        /// The file or directory to copy.
         path: String,
-        /// Whether a symbolic link at `path` stands for its target.
+        /// Whether to follow a symlink at `path`.
         follow_link: bool,
     },
-    /// The helper unpacks the archive on its standard input.
+    /// Copy into the container. The helper unpacks a tar archive from its stdin.
     In {
-        /// As [`Destination::path`].
+        /// See [`Destination::path`].
         path: PathBuf,
-        /// As [`Destination::name`].
+        /// See [`Destination::name`].
         name: String,
-        /// Whether files keep their owners and their set-user-ID bits. Otherwise they belong to the container's root.
+        /// Whether files keep their owners and set-user-ID bits. Otherwise they belong to the container's
+        /// root user.
         owners: bool,
     },
 }
 
-/// The helper's argument.
+/// The copy helper's input, passed as a JSON argument.
 #[derive(Debug, Serialize, Deserialize)]
 struct Job {
     instance_dir: PathBuf,
-    /// `None` if the container has ended.
+    /// The container's init process, or `None` if the container has exited.
     init: Option<ProcessId>,
     request: CopyRequest,
 }
 
 impl Runtime {
-    /// The command that starts a helper, with pipes for its three streams. The helper writes warnings, or why it has failed, to
-    /// its standard error. It cleans up and ends when its pipes are closed.
+    /// Builds the command that starts a copy helper with piped stdio. The helper writes warnings and errors
+    /// to stderr. It cleans up and exits when its pipes are closed.
     ///
     /// # Errors
-    /// When a path is not UTF-8.
+    /// Fails if a path is not valid UTF-8.
     pub fn copy_command(&self, state: &State, request: CopyRequest) -> io::Result<Command> {
         let init = state.init.filter(|_| state.exit.is_none());
         let job = Job { instance_dir: self.instance_dir(&state.instance), init, request };
@@ -83,10 +85,7 @@ impl Runtime {
         Ok(command)
     }
 
-    /// Opens what a container has written to its root file system.
-    ///
-    /// # Errors
-    /// When the container's directory is gone.
+    /// Opens a container's writable layer.
     pub fn written(&self, instance: &InstanceId) -> io::Result<Written> {
         let bundle = read_bundle(&self.instance_dir(instance)).ok_or(io::ErrorKind::NotFound)?;
         let upper = rootfs::open_upper(&bundle).map_err(io::Error::other)?;
@@ -96,7 +95,7 @@ impl Runtime {
     }
 }
 
-/// Runs the helper. `args` are those after `container-copy`.
+/// Entry point of the copy helper. `args` are the arguments after `container-copy`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
     match copy(&args.concat()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -108,23 +107,23 @@ pub(crate) fn run(args: &[String]) -> ExitCode {
 }
 
 fn say(text: &str) {
-    // A caller that is gone needs no answer.
+    // Ignore write errors: the caller may have exited.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
 fn copy(job: &str) -> Result<(), Box<dyn Error>> {
     let Job { instance_dir, init, request } = serde_json::from_str(job)?;
-    let bundle = read_bundle(&instance_dir).ok_or("the container is gone")?;
+    let bundle = read_bundle(&instance_dir).ok_or("container not found")?;
     match (init, &request) {
         (Some(init), _) => enter_running(&bundle, init)?,
         (None, CopyRequest::Out { path, .. }) => enter_ended(&bundle, &Path::new("/").join(path))?,
         (None, CopyRequest::In { .. }) => {
-            return Err("the container has ended; files can only be copied out of it".into());
+            return Err("cannot copy files into a container that has exited".into());
         }
     }
     match request {
         CopyRequest::Out { path, follow_link } => {
-            // Rust's own standard output would look for line breaks in the archive.
+            // Bypass Rust's line-buffered stdout, which would scan the archive for newlines.
             let output = std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
             Ok(pack(&path, follow_link, BufWriter::with_capacity(64 << 10, output))?)
         }
@@ -133,38 +132,38 @@ fn copy(job: &str) -> Result<(), Box<dyn Error>> {
 }
 
 fn copy_in(path: PathBuf, name: &str, owners: bool) -> io::Result<()> {
-    // A link such as /bin may be followed here: it can't lead out of the container.
+    // Following a symlink such as /bin is safe here, because it cannot lead out of the container.
     let path = path.canonicalize().unwrap_or(path);
     let left_out = unpack(io::stdin().lock(), Destination { path: &path, name, owners, set_id: owners })?;
     for path in left_out.iter().take(NAMED_MAX) {
-        say(&format!("{} is a device or a named pipe, and was left out", path.display()));
+        say(&format!("skipped {}: devices and named pipes are not copied", path.display()));
     }
     if left_out.len() > NAMED_MAX {
-        say(&format!("{} such files were left out in all", left_out.len()));
+        say(&format!("skipped {} devices and named pipes in total", left_out.len()));
     }
     Ok(())
 }
 
 fn enter_running(bundle: &Bundle, init: ProcessId) -> Result<(), Box<dyn Error>> {
-    let init = Process::open(init)?.ok_or("the container has just ended")?;
+    let init = Process::open(init)?.ok_or("the container has just exited")?;
     let user = if bundle.idmap.is_some() { CloneFlags::CLONE_NEWUSER } else { CloneFlags::empty() };
     setns(init.as_fd(), CloneFlags::CLONE_NEWNS | user)?;
     give_up_privileges()?;
-    // The helper must not keep the volumes of a container mounted that has ended.
+    // Exit with the container, so the helper does not keep its volumes mounted.
     std::thread::spawn(move || {
         while init.wait(Duration::from_secs(3600)).is_ok_and(|ended| !ended) {}
-        say("the container ended during the copy");
+        say("the container exited during the copy");
         exit_now(1)
     });
     Ok(())
 }
 
-/// Mounts the root file system of a container that has ended once more, for this process only, and enters it.
+/// Mounts the root filesystem of an exited container, visible to this process only, and chroots into it.
 fn enter_ended(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
     for mount in mount_points(bundle) {
-        let gone = format!("{} isn't mounted any more, because the container has ended", mount.display());
+        let gone = format!("{} is no longer mounted because the container has exited", mount.display());
         if wanted.starts_with(mount) {
-            return Err(format!("{gone}; `clusterctl volume export` saves a volume").into());
+            return Err(format!("{gone}; use `clusterctl volume export` to save a volume").into());
         } else if mount.starts_with(wanted) {
             say(&gone);
         }

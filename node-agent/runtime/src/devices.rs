@@ -1,7 +1,7 @@
-//! The nodes and links of a container's `/dev`.
+//! Populates a container's `/dev` with device nodes and symlinks.
 //!
-//! Made from outside, because nobody can make a device node in a user namespace. Only harmless devices are made, and
-//! every other mount of the container is `nodev`.
+//! Nodes are created from outside the container, because `mknod` is not permitted in a user namespace. Only
+//! safe devices are created, and all other mounts of the container are `nodev`.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -12,11 +12,11 @@ use rustix::fs::{AtFlags, FileType, Mode, chmodat, chownat, makedev, mkdirat, mk
 use rustix::process::{Gid, Uid};
 use thiserror::Error;
 
-/// The devices that every container has: name, major, minor (runtime specification, "Default Devices").
+/// Default devices of every container, as (name, major, minor) (OCI runtime spec, "Default Devices").
 pub(crate) const NODES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
 
-/// Links (runtime specification, "Dev symbolic links").
+/// Symlinks in `/dev`, as (name, target) (OCI runtime spec, "Dev symbolic links").
 const LINKS: [(&str, &str); 5] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
@@ -25,23 +25,23 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// Mount points.
+/// Mount points in `/dev`.
 const DIRS: [&str; 3] = ["pts", "shm", "mqueue"];
 
-/// Something in `/dev` couldn't be made.
+/// An error from populating `/dev`.
 #[derive(Debug, Error)]
 pub(crate) enum DeviceError {
-    #[error("make {name}")]
+    #[error("failed to create {name}")]
     Make {
         name: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("device {0:?} is not below /dev, or no plain device")]
+    #[error("unsupported device {0:?}: must be a character or block device under /dev")]
     Unsupported(PathBuf),
 }
 
-/// Fills the empty directory `dev`. Everything in it belongs to `owner`.
+/// Populates the empty directory `dev`, with entries owned by the host ID `owner`.
 pub(crate) fn fill_dev(dev: BorrowedFd<'_>, extra: &[LinuxDevice], owner: u32) -> Result<(), DeviceError> {
     for (name, major, minor) in NODES {
         let node =
@@ -68,7 +68,7 @@ struct Node {
     gid: u32,
 }
 
-/// A device the specification names. Its path's directories are made as needed.
+/// Creates a device listed in the OCI spec, including its parent directories.
 fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(), DeviceError> {
     let unsupported = || DeviceError::Unsupported(device.path().clone());
     let name = device.path().strip_prefix("/dev").map_err(|_| unsupported())?;
@@ -98,7 +98,7 @@ fn make_extra(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(
 fn make_node(dev: BorrowedFd<'_>, name: &Path, node: &Node) -> Result<(), DeviceError> {
     let mode = Mode::from_raw_mode(node.mode);
     let made = mknodat(dev, name, node.file_type, mode, makedev(node.major, node.minor))
-        // The umask took bits away.
+        // Restore the mode bits that the umask cleared.
         .and_then(|()| chmodat(dev, name, mode, AtFlags::empty()))
         .and_then(|()| own(dev, name, node.uid, node.gid));
     made.map_err(failed(name))

@@ -1,10 +1,11 @@
-//! Runs another command in a running container.
+//! Executes a command in a running container.
 //!
-//! A short-lived process (the helper, a re-exec of our own program) forks the command and leads it into the container.
-//! Neither the agent nor the shim can do that: only a process with one thread can enter a pid or user namespace, and it
-//! can't go back. The helper itself stays outside, and kills the command when its caller is gone.
+//! A short-lived helper (a re-exec of this binary) forks the command into the container. Neither the agent
+//! nor the shim can do this, because joining a PID or user namespace requires a single-threaded process and
+//! is irreversible. The helper stays outside the container and kills the command if its caller disconnects.
 //!
-//! A container can't be checkpointed while such a command runs, because the command's parent is outside.
+//! A container cannot be checkpointed while an exec is running, because the command's parent is outside the
+//! container.
 
 mod helper;
 
@@ -32,37 +33,35 @@ pub(crate) use helper::run;
 pub struct ExecRequest {
     /// Command and arguments.
     pub args: Vec<String>,
-    /// Variables (`NAME=value`) that are added to the container's own environment.
+    /// Environment variables (`NAME=value`) added to the container's environment.
     pub env: Vec<String>,
-    /// Working directory. `None` is that of the container's own program.
+    /// Working directory. `None` uses the container's.
     pub cwd: Option<PathBuf>,
-    /// The user, written as in [`crate::Bundle::user`]. `None` is that of the container's own program.
+    /// The user, in the format of [`crate::Bundle::user`]. `None` uses the container's.
     pub user: Option<String>,
-    /// The size of the command's terminal. `None` gives the command three pipes instead.
+    /// The size of the command's TTY. `None` connects stdio to pipes instead.
     pub terminal: Option<TerminalSize>,
 }
 
-/// The caller's ends of a command's standard input and output. They block, and belong to the caller.
+/// The caller's ends of an exec command's stdio. The descriptors are blocking.
 #[derive(Debug)]
 pub enum ExecStdio {
     /// Pipes for a command without a terminal.
     Pipes {
-        /// What is written here is the command's input. Closing it ends the input.
+        /// The command's stdin. Closing it sends EOF.
         stdin: OwnedFd,
-        /// The command's standard output.
         stdout: OwnedFd,
-        /// The command's standard error.
         stderr: OwnedFd,
     },
-    /// The terminal of a command that wanted one.
+    /// The PTY of a command that requested a terminal.
     Terminal {
-        /// The terminal's master. Reading it fails with `EIO` when the command has ended.
+        /// The PTY master. Reads fail with `EIO` after the command exits.
         master: OwnedFd,
     },
 }
 
-/// A command that runs in a container. Dropping this value kills the command. The descriptor is readable when the
-/// command has ended.
+/// A command running in a container. Dropping this value kills the command. The descriptor becomes readable
+/// when the command exits.
 #[derive(Debug)]
 pub struct Exec {
     stdio: Option<ExecStdio>,
@@ -70,56 +69,56 @@ pub struct Exec {
     helper: Child,
 }
 
-/// How a command ended.
+/// The exit status of an exec command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecExit {
-    /// The exit code, or 128 + the number of the signal that killed the command, as a shell says it.
+    /// The exit code, or 128 + the signal number if the command was killed, as in a shell.
     pub code: i32,
     /// The signal that killed the command.
     pub signal: Option<i32>,
 }
 
-/// Why a command couldn't be run in a container.
+/// An error from executing a command in a container.
 #[derive(Debug, Error)]
 pub enum ExecError {
-    /// The exec helper couldn't be started, or didn't answer.
-    #[error("{step}")]
+    /// The exec helper failed to start or did not respond.
+    #[error("failed to {step}")]
     Helper {
-        /// What was being done.
+        /// The operation that failed, as a verb phrase.
         step: &'static str,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// The shim couldn't be asked.
+    /// The request to the shim failed.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The container doesn't run, or the command can't be executed.
+    /// The container is not running, or the command cannot be executed.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
 
-/// A command for a container.
+/// The exec helper's input: a command and the container to run it in.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
-    /// Holds the container's specification.
+    /// The directory that contains the container's bundle.
     pub instance_dir: PathBuf,
     /// The container's init.
     pub init: ProcessId,
     pub request: ExecRequest,
 }
 
-/// How long a command may take to begin.
+/// Timeout for an exec command to start.
 const START_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
-/// From caller to helper. The first one comes with the command's three pipe ends, unless it wants a terminal.
+/// A message from the caller to the exec helper. `Run` carries the command's three stdio pipes, unless it
+/// uses a terminal.
 #[derive(Debug, Serialize, Deserialize)]
 enum Order {
     Run { job: Job },
     Signal { signal: i32 },
 }
 
-/// From helper to caller. `Started` comes with the terminal's master, if there is one.
+/// A message from the exec helper to the caller. `Started` carries the PTY master, if there is one.
 #[derive(Debug, Serialize, Deserialize)]
 enum Notice {
     Started,
@@ -134,7 +133,7 @@ fn failed(step: &'static str) -> impl Fn(io::Error) -> ExecError {
 impl Exec {
     pub(crate) fn start(program: &Program, job: Job) -> Result<Self, ExecError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-        let (ours, theirs) = pair.map_err(|errno| failed("make a socket pair")(errno.into()))?;
+        let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
         let helper = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
             .arg("container-exec")
             .current_dir("/")
@@ -151,45 +150,42 @@ impl Exec {
     fn order(&self, job: Job) -> Result<ExecStdio, ExecError> {
         let (ours, theirs) = match job.request.terminal {
             Some(_) => (None, Vec::new()),
-            None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).map_err(failed("make pipes"))?,
+            None => pipes().map(|(ours, theirs)| (Some(ours), theirs)).map_err(failed("create pipes"))?,
         };
         let fds: Vec<BorrowedFd<'_>> = theirs.iter().map(AsFd::as_fd).collect();
-        self.control.send_with(&Order::Run { job }, &fds).map_err(failed("order the command"))?;
-        // The container can stop the command's process before it has begun, so that no answer ever comes.
+        self.control.send_with(&Order::Run { job }, &fds).map_err(failed("send the command to the exec helper"))?;
+        // The container can SIGSTOP the new process before it execs, in which case no reply ever arrives.
         let answered = poll(&mut [PollFd::new(&self.control, PollFlags::IN)], Some(&START_TIMEOUT));
-        if answered.map_err(|errno| failed("hear from the exec helper")(errno.into()))? == 0 {
+        if answered.map_err(|errno| failed("read the exec helper's reply")(errno.into()))? == 0 {
             return Err(failed("start the command")(io::ErrorKind::TimedOut.into()));
         }
         let (notice, fds) =
-            self.control.receive_with::<Notice>().map_err(failed("hear from the exec helper"))?;
+            self.control.receive_with::<Notice>().map_err(failed("read the exec helper's reply"))?;
         match (notice, ours, fds.into_iter().next()) {
             (Some(Notice::Started), Some(pipes), _) => Ok(pipes),
             (Some(Notice::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
             (Some(Notice::Failed { refusal }), ..) => Err(refusal.into()),
             (Some(Notice::Started | Notice::Exited { .. }) | None, ..) => {
-                Err(failed("hear from the exec helper")(io::ErrorKind::UnexpectedEof.into()))
+                Err(failed("read the exec helper's reply")(io::ErrorKind::UnexpectedEof.into()))
             }
         }
     }
 
-    /// Takes the caller's ends of the command's input and output. `None` if they have been taken before.
+    /// Takes the caller's ends of the command's stdio. Returns `None` if already taken.
     #[must_use]
     pub fn take_stdio(&mut self) -> Option<ExecStdio> {
         self.stdio.take()
     }
 
     /// Sends a signal to the command.
-    ///
-    /// # Errors
-    /// When the helper is gone.
     pub fn signal(&self, signal: i32) -> Result<(), ExecError> {
         self.control.send(&Order::Signal { signal }).map_err(failed("send a signal"))
     }
 
-    /// Waits until the command has ended. Some of its output may still be in the pipes.
+    /// Waits for the command to exit. Output may still be buffered in the pipes.
     ///
     /// # Errors
-    /// When the helper was killed.
+    /// Fails if the exec helper was killed.
     pub fn wait(&mut self) -> Result<ExecExit, ExecError> {
         let lost = failed("wait for the command");
         match self.control.receive::<Notice>().map_err(&lost)? {
@@ -208,14 +204,14 @@ impl AsFd for Exec {
 
 impl Drop for Exec {
     fn drop(&mut self) {
-        // The end of the conversation tells the helper to kill and end; then it is ours to reap. If it has ended
-        // already, there is nobody to tell.
+        // Shutting down the channel makes the helper kill the command and exit. The shutdown fails harmlessly
+        // if the helper has already exited.
         let _gone = self.control.shut_down();
         let _reaped = self.helper.wait();
     }
 }
 
-/// The caller's ends and the command's.
+/// Creates the stdio pipes and returns the caller's ends and the command's ends.
 fn pipes() -> io::Result<(ExecStdio, Vec<OwnedFd>)> {
     let (their_stdin, stdin) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stdout, their_stdout) = pipe_with(PipeFlags::CLOEXEC)?;

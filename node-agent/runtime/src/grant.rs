@@ -1,4 +1,5 @@
-//! What a bundle grants to its container, in the form in which the images of a restore are checked against it.
+//! Derives a container's security context from its bundle. CRIU images are validated against this context
+//! before a restore.
 
 use std::path::PathBuf;
 
@@ -11,7 +12,7 @@ use crate::mounts::{MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::process::capability_set;
 use crate::security::{SeccompError, SeccompFilters};
 
-/// The bundle asks for something that no container can get.
+/// The bundle has an invalid seccomp profile or mount.
 #[derive(Debug, Error)]
 pub(crate) enum GrantError {
     #[error(transparent)]
@@ -20,7 +21,7 @@ pub(crate) enum GrantError {
     Mounts(#[from] MountPlanError),
 }
 
-/// What the container would get if it were started on this node.
+/// Returns the security context that the container would get if it were started on this node.
 pub(crate) fn grant(bundle: &Bundle) -> Result<Grant, GrantError> {
     let spec = &bundle.spec;
     let (process, linux) = (spec.process().clone().unwrap_or_default(), spec.linux().as_ref());
@@ -48,7 +49,7 @@ fn kernel_mount(plan: MountPlan) -> Option<(PathBuf, KernelMount)> {
     Some((plan.destination, KernelMount { kind: fs.name().to_owned(), attributes: plan.attributes }))
 }
 
-/// Those paths in `/proc` and `/sys` that this node's kernel has.
+/// Filters `/proc` and `/sys` paths to those that exist on this node's kernel.
 fn existing(paths: Option<&Vec<String>>) -> impl Iterator<Item = PathBuf> {
     paths.into_iter().flatten().map(PathBuf::from).filter(|path| path.exists())
 }

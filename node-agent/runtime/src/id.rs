@@ -3,27 +3,27 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use thiserror::Error;
 
-/// Names one container on one node: the task and the epoch it was placed with, for example `redis-0@3`.
+/// Identifies a container on a node by its task and placement epoch, for example `redis-0@3`.
 ///
-/// It is also a directory's name, so it is checked to be one plain path component.
+/// The ID is also used as a directory name, so it is validated to be a single path component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InstanceId(String);
 
-/// A text that can't name an instance.
+/// The error for a string that is not a valid [`InstanceId`].
 #[derive(Debug, Error)]
 #[error(
-    "{text:?} is no instance id: it must be 1 to 128 characters of [A-Za-z0-9._@-], not starting with a dot"
+    "invalid instance ID {text:?}: must be 1 to 128 characters of [A-Za-z0-9._@-], not starting with a dot"
 )]
 pub struct InvalidInstanceId {
     text: String,
 }
 
 impl InstanceId {
-    /// Checks and wraps `text`.
+    /// Validates `text` as an instance ID.
     ///
     /// # Errors
-    /// When the text isn't 1 to 128 characters of `[A-Za-z0-9._@-]`, or starts with a dot.
+    /// Fails unless `text` is 1 to 128 characters of `[A-Za-z0-9._@-]` and does not start with a dot.
     pub fn new(text: impl Into<String>) -> Result<Self, InvalidInstanceId> {
         let text = text.into();
         let plain = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
@@ -31,7 +31,6 @@ impl InstanceId {
         if valid { Ok(Self(text)) } else { Err(InvalidInstanceId { text }) }
     }
 
-    /// The id as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

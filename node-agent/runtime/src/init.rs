@@ -1,17 +1,17 @@
-//! The container's first process, from its birth in new namespaces until it becomes the container's program.
+//! The container's init process, from its creation in new namespaces until it execs the container's command.
 //!
-//! Runs in a forked copy of the shim (which is single-threaded) and talks to it over a socket pair, one packet a step:
+//! Init is a fork of the single-threaded shim. The two exchange one packet per step over a socket pair:
 //!
 //! ```text
 //!                                       init: session, cgroups
-//! shim: Cue::Assemble  ids are mapped,  init: mounts, pivot_root, hidden paths, looks the program up
-//!       the pieces are made
-//! init: Report         ready, or not    shim: records it, waits for the agent
-//! shim: Cue::Go        at the start     init: gives up privileges, execs (which closes the socket)
-//! init: Report         if that failed
+//! shim: Cue::Assemble  IDs are mapped,  init: mounts, pivot_root, masked paths, resolves the command
+//!       mounts are prepared
+//! init: Report         ready or failed  shim: records the result, waits for the agent
+//! shim: Cue::Go        on start         init: drops privileges, execs (which closes the socket)
+//! init: Report         if the exec failed
 //! ```
 //!
-//! If the shim dies, the socket ends and init with it.
+//! If the shim dies, the socket closes and init exits.
 
 mod assemble;
 mod paths;
@@ -42,44 +42,45 @@ use container_checkpoint::chain;
 
 use assemble::AssembleError;
 
-/// What the shim tells init.
+/// A message from the shim to the container's init.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Cue {
-    /// Its ids are mapped. Comes with the detached mounts: the root, the empty directory, and those of the steps.
+    /// Init's IDs are mapped, so it can assemble the root filesystem. Carries the detached mounts: the root,
+    /// the empty directory, and one per attach step.
     Assemble { steps: Vec<Step> },
-    /// Become the program.
+    /// Execute the container's command.
     Go,
 }
 
-/// What init tells the shim.
+/// A message from the container's init to the shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// All is made and checked. The paths that were masked. Comes with the terminal's master, if there is one.
+    /// Setup and validation succeeded. Lists the masked paths, and carries the PTY master if there is one.
     Ready { masked: Vec<External> },
-    /// It can't go on.
+    /// Setup or the exec failed.
     Failed { refusal: Refusal },
 }
 
-/// What init needs, all of it opened and made by the shim.
+/// The inputs of the container's init, prepared by the shim.
 #[derive(Debug)]
 pub(crate) struct Init<'a> {
     pub bundle: &'a Bundle,
     pub channel: Channel,
-    /// The end for standard input, if that is a pipe.
+    /// The read end of the stdin pipe, if stdin is a pipe.
     pub stdin: Option<OwnedFd>,
-    /// The ends for standard output and standard error.
+    /// The write ends of the stdout and stderr pipes.
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
 }
 
-/// Why init can't become the program.
+/// An error that prevents init from executing the container's command.
 #[derive(Debug, Error)]
 enum InitError {
-    #[error("talk to the shim")]
+    #[error("failed to communicate with the shim")]
     Channel(#[source] io::Error),
-    #[error("the shim ended")]
+    #[error("the shim exited")]
     Orphaned,
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
@@ -91,12 +92,12 @@ enum InitError {
     Assemble(#[from] AssembleError),
     #[error(transparent)]
     Program(#[from] ProgramError),
-    #[error("the specification has no process")]
+    #[error("the OCI spec has no process")]
     NoProcess,
 }
 
 impl Init<'_> {
-    /// Enters its cgroups by `entry` and becomes the container's program, or ends.
+    /// Joins the cgroup through `entry` and execs the container's command. Exits on failure.
     pub(crate) fn run(self, entry: Entry) -> ! {
         let error = match self.prepare(entry) {
             Ok(program) => match self.wait_for_go().and_then(|()| program.map_or_else(|| self.look_up(), Ok))
@@ -111,30 +112,32 @@ impl Init<'_> {
             Refusal::Program { code, .. } => *code,
             Refusal::Phase { .. } | Refusal::Failed { .. } => 125,
         };
-        // If the shim is gone there is nobody to tell.
+        // Ignore send errors: the shim may have exited.
         let _told = self.channel.send(&Report::Failed { refusal });
         exit_now(code)
     }
 
-    /// Returns the program, unless that is looked up after the gate.
+    /// Sets up the container and resolves its command. Returns `None` for a main container, whose command is
+    /// resolved at start.
     fn prepare(&self, entry: Entry) -> Result<Option<Program>, InitError> {
         become_leader().map_err(|errno| InitError::Step { step: "start a session", cause: errno.into() })?;
-        // First of all, so that the container pays for what is made in it. The cgroup namespace begins where we are then.
+        // Join the cgroup first, so that setup is charged to the container and the cgroup namespace is rooted
+        // there.
         entry.pass()?;
         let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
-        close_all_but(&needed).map_err(step("close what the shim has open"))?;
+        close_all_but(&needed).map_err(step("close inherited file descriptors"))?;
         let rootfs = self.wait_for_pieces()?;
-        become_root(self.bundle).map_err(step("become root of the user namespace"))?;
+        become_root(self.bundle).map_err(step("switch to root in the user namespace"))?;
         let masked = assemble::assemble(self.bundle, rootfs)?;
         if let Some(name) = self.bundle.spec.hostname() {
-            sethostname(name).map_err(|errno| step("set the host name")(errno.into()))?;
+            sethostname(name).map_err(|errno| step("set the hostname")(errno.into()))?;
         }
         unshare(CloneFlags::CLONE_NEWCGROUP)
-            .map_err(|errno| step("make a cgroup namespace")(errno.into()))?;
-        self.connect_stdio().map_err(step("connect standard input and output"))?;
+            .map_err(|errno| step("create a cgroup namespace")(errno.into()))?;
+        self.connect_stdio().map_err(step("set up stdio"))?;
         let master = self.bundle.has_terminal().then(connect_terminal);
-        let master = master.transpose().map_err(step("make a terminal"))?;
+        let master = master.transpose().map_err(step("allocate a terminal"))?;
         let program = (self.bundle.role != Role::Main).then(|| self.look_up()).transpose()?;
         self.channel
             .send_with(&Report::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
@@ -148,7 +151,7 @@ impl Init<'_> {
         let program = Program::look_up(process, self.bundle.user.as_deref(), seccomp)?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
-                .map_err(step("give the terminal to the program's user"))?;
+                .map_err(step("change the terminal's owner to the container's user"))?;
         }
         Ok(program)
     }
@@ -171,7 +174,8 @@ impl Init<'_> {
         }
     }
 
-    /// Without a pipe, standard input is the container's own `/dev/null`: one of the node's couldn't be checkpointed.
+    /// Connects stdio. Without a pipe, stdin is the container's own `/dev/null`, because the host's could not
+    /// be checkpointed.
     fn connect_stdio(&self) -> io::Result<()> {
         match &self.stdin {
             Some(pipe) => dup2_stdin(pipe)?,
@@ -182,7 +186,7 @@ impl Init<'_> {
     }
 }
 
-/// Replaces all three streams by a new terminal. Returns the terminal's master.
+/// Allocates a PTY, connects stdin, stdout and stderr to it, and returns the master.
 fn connect_terminal() -> io::Result<OwnedFd> {
     let (master, slave) = open_terminal(TerminalSize { rows: 24, columns: 80 })?;
     rustix::process::ioctl_tiocsctty(&slave)?;
@@ -192,8 +196,8 @@ fn connect_terminal() -> io::Result<OwnedFd> {
     Ok(master)
 }
 
-/// The first process of a session that lies within the container (else it couldn't be checkpointed), with no signal
-/// ignored or blocked, that dies with the shim.
+/// Starts a new session, which CRIU requires to be inside the container. Also resets signal actions and the
+/// signal mask, and arranges for init to die with the shim.
 fn become_leader() -> nix::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     default_signal_actions();
@@ -206,7 +210,7 @@ fn become_root(bundle: &Bundle) -> io::Result<()> {
         setgroups(&[])?;
         setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
         setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
-        // A change of user forgets this.
+        // Changing credentials clears the parent-death signal.
         set_pdeathsig(Signal::SIGKILL)?;
     }
     Ok(())

@@ -1,15 +1,16 @@
-//! Containers from kernel primitives. Knows nothing of the cluster.
+//! A container runtime built directly on kernel primitives, independent of the cluster.
 //!
-//! A container is described by a [`Bundle`] (an OCI runtime specification plus a small part of ours), made by a
-//! [`Runtime`], and kept by its **shim**: a small process that outlives the agent.
+//! A container is described by a [`Bundle`] (an OCI runtime spec plus Dray's own settings), created by a
+//! [`Runtime`], and supervised by its **shim**, a small process that outlives the agent.
 //!
 //! ```text
-//! agent: Runtime::create -> spec.json, shim.sock -> shim: cgroup, mounts, clone3 -> init: pivot_root, waits at the gate
-//!        Container::start -------------------------------- opens the gate --------> init: drops privileges, execs
+//! agent: Runtime::create -> spec.json, shim.sock -> shim: cgroup, mounts, clone3 -> init: pivot_root, waits
+//! for start
+//!        Container::start ------------------------------- signals start ---------> init: drops privileges, execs
 //! ```
 //!
-//! Shim, init and exec helper are re-execs of the calling program: its `main` must call [`dispatch`] before anything
-//! else, while it is still single-threaded.
+//! The shim and the exec and copy helpers are re-execs of the calling binary, and init is a fork of the shim.
+//! The binary's `main` must call [`dispatch`] first, while the process is still single-threaded.
 
 mod bundle;
 mod census;
@@ -70,8 +71,8 @@ pub use state::{Backing, Exit, External, Hook, Phase, ProcessId, STATE_FILE, Sta
 pub use sys::{share_heaps, trim_heap};
 pub use terminal::TerminalSize;
 
-/// Runs this process as a shim or an exec helper, if `args` (the program's name first) ask for one, and returns its
-/// exit code. Call this before anything else in `main`.
+/// Runs this process as a shim, exec helper or copy helper if `args` (including `argv[0]`) select one, and
+/// returns the exit code. Call this first in `main`.
 #[must_use]
 pub fn dispatch(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     let args: Vec<String> = args.into_iter().skip(1).filter_map(|arg| arg.into_string().ok()).collect();

@@ -1,4 +1,4 @@
-//! Reads the OCI specification's mounts into values: what to mount, where, with which attributes. Decides, mounts nothing.
+//! Parses the OCI spec's mounts into mount plans. This module performs no mounts.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -8,45 +8,46 @@ use thiserror::Error;
 
 use crate::state::Backing;
 
-/// One mount of a container, below its root.
+/// A validated mount of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MountPlan {
-    /// Absolute, as the container sees it, without `..`.
+    /// Absolute path inside the container, without `..`.
     pub destination: PathBuf,
     pub kind: MountKind,
     /// `MOUNT_ATTR_*` flags.
     pub attributes: u64,
-    /// The file system's own options.
+    /// Filesystem-specific options.
     pub data: Vec<(String, Option<String>)>,
 }
 
-/// What is mounted.
+/// The type of a container mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountKind {
-    /// Made by init in its own namespaces.
+    /// A kernel filesystem, mounted by init inside the container's namespaces.
     Kernel(KernelFs),
-    /// Made by the shim, content carried in a migration.
+    /// A tmpfs created by the shim. Its contents are transferred in a migration.
     Tmpfs,
-    /// `/dev`: a tmpfs of device nodes, made by the shim.
+    /// `/dev`: a tmpfs with device nodes, created by the shim.
     Devices,
     /// The container's own cgroup, read-only.
     Cgroup,
-    /// A file or directory of the node.
+    /// A bind mount of a host file or directory.
     Bind { source: PathBuf, options: BindOptions },
 }
 
-/// How something of the node is mounted.
+/// Options of a bind mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BindOptions {
-    /// With the mounts below it.
+    /// Whether submounts are included.
     pub(crate) recursive: bool,
-    /// With the ids that the container sees.
+    /// Whether the mount is idmapped to the container's user namespace.
     pub(crate) idmapped: bool,
-    /// Not if there is a symbolic link on the way, which a container may have made.
+    /// Whether to reject a source path that traverses a symlink, which a container may have created.
     pub(crate) no_symlinks: bool,
 }
 
-/// A file system that shows a namespace, and so must be mounted from inside of it. CRIU mounts these anew itself.
+/// A filesystem tied to a namespace, which must be mounted from inside it. CRIU remounts these itself on
+/// restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KernelFs {
     Proc,
@@ -66,33 +67,34 @@ impl KernelFs {
     }
 }
 
-/// A mount that the specification asks for, and that we can't make.
+/// An invalid or unsupported mount in the OCI spec.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(crate) enum MountPlanError {
-    #[error("mount destination {0:?} is no absolute path without `..`")]
+    #[error("invalid mount destination {0:?}: must be an absolute path below / without `..`")]
     Destination(PathBuf),
     #[error("mount {destination:?}: unknown option {option:?}")]
     Option { destination: PathBuf, option: String },
     #[error("mount {destination:?}: unknown type {kind:?}")]
     Type { destination: PathBuf, kind: String },
-    #[error("mount {0:?}: a bind mount needs an absolute source")]
+    #[error("mount {0:?}: bind mount source must be an absolute path")]
     Source(PathBuf),
 }
 
-/// Whether a workload may mount nothing at this path. Programs trust what they find there, and so does the runtime when it masks files.
+/// Whether workloads are forbidden to mount at `path`. Applications trust the contents of these paths, as
+/// does the runtime when masking files.
 #[must_use]
 pub fn is_reserved(path: &Path) -> bool {
     let is_of_runtime = ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir));
     path == Path::new("/") || is_of_runtime && !path.starts_with("/dev/shm")
 }
 
-/// Reads all mounts, in the order given.
+/// Parses and validates all mounts, preserving their order.
 pub(crate) fn plan_mounts(mounts: &[Mount]) -> Result<Vec<MountPlan>, MountPlanError> {
     mounts.iter().map(plan_mount).collect()
 }
 
 impl MountPlan {
-    /// What CRIU must know about it; `None` if it is CRIU's own to mount.
+    /// How the mount is backed as a CRIU external mount. `None` if CRIU mounts it itself.
     pub(crate) fn backing(&self) -> Option<Backing> {
         match &self.kind {
             MountKind::Kernel(_) => None,
@@ -102,7 +104,7 @@ impl MountPlan {
         }
     }
 
-    /// Whether it shows what belongs to the container alone ([`crate::bind_own`]).
+    /// Whether the mount is a volume that belongs to this container alone ([`crate::bind_own`]).
     pub(crate) fn is_volume(&self) -> bool {
         matches!(&self.kind, MountKind::Bind { options, .. } if options.idmapped)
     }
@@ -147,7 +149,7 @@ fn kind_of(mount: &Mount, destination: &Path, options: &Options) -> Result<Mount
     }
 }
 
-/// The option of a bind mount whose source is only taken if there is no symbolic link on the way.
+/// Dray-specific bind mount option that rejects a source path containing symlinks.
 pub(crate) const NO_SYMLINKS: &str = "no-symlinks";
 
 #[derive(Debug, Default)]
@@ -159,8 +161,8 @@ struct Options {
 }
 
 impl Options {
-    /// Sorts the option words. Propagation is always private here, so its words say nothing; what is left over belongs
-    /// to the file system.
+    /// Parses mount options. Propagation options are ignored because all mounts are private. Unrecognized
+    /// options are passed to the filesystem.
     fn read(words: &[String]) -> Self {
         let mut options = Self::default();
         for word in words {
@@ -175,7 +177,7 @@ impl Options {
                 "bind" => options.is_bind = true,
                 "rbind" => (options.is_bind, options.bind.recursive) = (true, true),
                 "idmap" | "ridmap" => options.bind.idmapped = true,
-                // Our own word.
+                // Dray-specific option.
                 NO_SYMLINKS => options.bind.no_symlinks = true,
                 "rw" | "suid" | "dev" | "exec" | "relatime" | "defaults" | "newinstance" => {}
                 "private" | "rprivate" | "slave" | "rslave" => {}
@@ -248,14 +250,14 @@ mod tests {
     #[test]
     fn what_can_not_be_mounted_is_refused_by_name() {
         let refusals = [
-            (mount("data", "tmpfs", "", &[]), "mount destination \"data\" is no absolute path without `..`"),
-            (mount("/", "tmpfs", "", &[]), "mount destination \"/\" is no absolute path without `..`"),
+            (mount("data", "tmpfs", "", &[]), "invalid mount destination \"data\": must be an absolute path below / without `..`"),
+            (mount("/", "tmpfs", "", &[]), "invalid mount destination \"/\": must be an absolute path below / without `..`"),
             (
                 mount("/a/../b", "tmpfs", "", &[]),
-                "mount destination \"/a/../b\" is no absolute path without `..`",
+                "invalid mount destination \"/a/../b\": must be an absolute path below / without `..`",
             ),
             (mount("/a", "ext4", "/dev/vda", &[]), "mount \"/a\": unknown type \"ext4\""),
-            (mount("/a", "bind", "x", &[]), "mount \"/a\": a bind mount needs an absolute source"),
+            (mount("/a", "bind", "x", &[]), "mount \"/a\": bind mount source must be an absolute path"),
             (mount("/a", "bind", "/x", &["size=1"]), "mount \"/a\": unknown option \"size\""),
         ];
         for (mount, expected) in refusals {

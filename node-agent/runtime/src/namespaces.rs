@@ -1,4 +1,4 @@
-//! Namespaces: which ones a container gets, its id maps, and user namespaces for idmapped mounts.
+//! Namespace setup: a container's clone flags, its ID maps, and user namespaces for idmapped mounts.
 
 use std::fs;
 use std::io;
@@ -15,18 +15,18 @@ use thiserror::Error;
 use crate::bundle::IdMap;
 use crate::sys::{CloneOptions, Forked, clone3, exit_now, send_signal};
 
-/// A user namespace couldn't be made or mapped.
+/// An error from creating or mapping a user namespace.
 #[derive(Debug, Error)]
 pub(crate) enum NamespaceError {
-    #[error("clone a process with a user namespace")]
+    #[error("failed to create a user namespace")]
     Clone(#[source] io::Error),
-    #[error("write {path}")]
+    #[error("failed to write {path}")]
     Map {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("open {path}")]
+    #[error("failed to open {path}")]
     Open {
         path: PathBuf,
         #[source]
@@ -36,8 +36,8 @@ pub(crate) enum NamespaceError {
 
 /// The `CLONE_NEW*` flags of a container's init.
 ///
-/// All but the cgroup namespace, which init makes itself after it was put into its cgroup: its root is where a process
-/// is when it is made. The time namespace keeps clocks right through a migration.
+/// The cgroup namespace is omitted: it is rooted at the creator's cgroup, so init unshares it after joining
+/// its cgroup. The time namespace keeps clocks consistent across a migration.
 pub(crate) fn container_flags(idmap: Option<IdMap>) -> u64 {
     let always =
         libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC | libc::CLONE_NEWNET;
@@ -45,8 +45,8 @@ pub(crate) fn container_flags(idmap: Option<IdMap>) -> u64 {
     u64::from((always | user | libc::CLONE_NEWTIME).cast_unsigned())
 }
 
-/// Gives this process a mount namespace of its own, once: what it mounts is seen by nobody else and goes with it. It follows
-/// the node's unmounts, so that it keeps nothing busy there.
+/// Moves this process into its own mount namespace, once. Its mounts are invisible to others and vanish when
+/// it exits. The host's unmounts still propagate in, so it keeps no host mount busy.
 pub(crate) fn ensure_own_mounts() -> io::Result<()> {
     static DONE: AtomicBool = AtomicBool::new(false);
     if DONE.load(Ordering::Relaxed) {
@@ -58,7 +58,8 @@ pub(crate) fn ensure_own_mounts() -> io::Result<()> {
     Ok(())
 }
 
-/// Maps the ids `0..size` of `pid`'s new user namespace, and opens it. Only its parent namespace's root may.
+/// Writes the UID and GID maps of `pid`'s new user namespace and opens that namespace. Requires root in the
+/// parent namespace.
 pub(crate) fn map_ids(pid: i32, idmap: IdMap) -> Result<OwnedFd, NamespaceError> {
     let line = |[inside, outside, count]: [u32; 3]| format!("{inside} {outside} {count}\n");
     let lines: String = idmap.extents().into_iter().map(line).collect();
@@ -77,15 +78,15 @@ pub(crate) fn users_of(pid: i32) -> Result<OwnedFd, NamespaceError> {
 
 /// A user namespace with a given map, for `MOUNT_ATTR_IDMAP` in a restore.
 ///
-/// The container's own can't be used: CRIU makes that one, after the mounts. An idmapped mount keeps the map, not the
-/// namespace, so an equal map is as good.
+/// The container's own user namespace cannot be used, because CRIU creates it after the mounts. An idmapped
+/// mount keeps only the map, so any namespace with the same map works.
 #[derive(Debug)]
 pub(crate) struct IdmapNamespace {
     namespace: OwnedFd,
     _holder: Holder,
 }
 
-/// The process that a user namespace must be made with. It has done its work when its namespace is open.
+/// A child process that exists only to create a user namespace. It can be killed once the namespace is open.
 #[derive(Debug)]
 struct Holder(OwnedFd);
 
@@ -96,7 +97,7 @@ impl AsFd for IdmapNamespace {
 }
 
 impl IdmapNamespace {
-    /// Makes one.
+    /// Creates a user namespace with the mapping `idmap`.
     pub(crate) fn new(idmap: IdMap) -> Result<Self, NamespaceError> {
         let options =
             CloneOptions { namespaces: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
@@ -111,7 +112,7 @@ impl IdmapNamespace {
 }
 
 fn wait_to_be_killed() -> ! {
-    // If the parent dies first, so must this.
+    // Die with the parent.
     if nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL).is_err() {
         exit_now(1);
     }
@@ -122,13 +123,13 @@ fn wait_to_be_killed() -> ! {
 
 impl Holder {
     fn kill(&self) {
-        // Our child, not reaped yet: there is nothing that can fail.
+        // Cannot fail: the process is our child and has not been reaped.
         let _killed = send_signal(self.0.as_fd(), libc::SIGKILL);
     }
 }
 
 impl Drop for Holder {
-    /// Reaps it: late, because dying takes it longer than us to go on.
+    /// Reaps the child. This is deferred until drop, so the caller does not wait for the child to exit.
     fn drop(&mut self) {
         self.kill();
         let _reaped = waitid(WaitId::PidFd(self.0.as_fd()), WaitIdOptions::EXITED);

@@ -1,4 +1,4 @@
-//! The overlay that is a container's root: read-only layers, and one writable directory on top.
+//! Mounts a container's overlayfs root: read-only image layers with one writable directory on top.
 
 use std::env::set_current_dir;
 use std::io;
@@ -17,41 +17,41 @@ use thiserror::Error;
 
 use crate::namespaces::ensure_own_mounts;
 
-/// Options that keep an upper directory valid under another overlay of equal layers: nothing in it may depend on inode
-/// numbers, file handles or data that stayed in a lower layer. A renamed directory of the image notes its former path
-/// (`redirect_dir`), which is the same on every node.
+/// Overlayfs options that keep an upper directory valid on another node with the same layers. Nothing in it
+/// may depend on inode numbers, file handles or data left in a lower layer. A renamed image directory records
+/// its old path (`redirect_dir`), which is the same on every node.
 const MOVABLE: [(&str, &str); 4] =
     [("index", "off"), ("xino", "off"), ("metacopy", "off"), ("redirect_dir", "on")];
 
-/// The kernel takes no longer option.
+/// Maximum length of a mount option value that the kernel accepts.
 const OPTION_BYTES_MAX: usize = 255;
 
-/// What an overlay is made of.
+/// The layers of an overlayfs mount.
 #[derive(Debug)]
 pub(crate) struct Overlay {
-    /// Lowest first.
+    /// Read-only layers, lowest first.
     pub layers: Vec<Layer>,
-    /// Holds the directories `upper` and `work`.
+    /// The directory that contains `upper` and `work`.
     pub writable: Layer,
-    /// The node's id of the container's root.
+    /// The host ID of the container's root user.
     pub owner: u32,
 }
 
-/// A directory, and a detached mount of it with the ids mapped.
+/// A layer directory and a detached, idmapped mount of it.
 #[derive(Debug)]
 pub(crate) struct Layer {
     pub path: PathBuf,
     pub mount: OwnedFd,
 }
 
-/// The overlay couldn't be mounted.
+/// An error from mounting the overlayfs root.
 #[derive(Debug, Error)]
 pub(crate) enum OverlayError {
-    #[error("an image needs at least one layer")]
+    #[error("image has no layers")]
     NoLayers,
-    #[error("this kernel (before Linux 6.7) can't mount an image of {0} layers")]
+    #[error("mounting an image with {0} layers requires Linux 6.7 or later")]
     TooManyLayers(usize),
-    #[error("mount the overlay root file system: {step}")]
+    #[error("failed to mount the overlayfs root (step: {step})")]
     Mount {
         step: &'static str,
         #[source]
@@ -74,7 +74,7 @@ impl Layer {
 }
 
 impl Overlay {
-    /// Mounts it, detached.
+    /// Creates the overlay as a detached mount.
     pub(crate) fn mount(&self) -> Result<OwnedFd, OverlayError> {
         if self.layers.is_empty() {
             return Err(OverlayError::NoLayers);
@@ -87,17 +87,18 @@ impl Overlay {
         }
     }
 
-    /// Before Linux 6.15 layers must be attached in our mount namespace, and before 6.7 they can't be named one by one.
+    /// Fallback for older kernels. Before Linux 6.15, layers must be attached in the caller's mount
+    /// namespace. Before 6.7, they cannot be added one at a time.
     ///
-    /// They are attached over their own directories, in a namespace of ours, for as long as it takes: the overlay then has
-    /// its own copies of the mounts.
+    /// The layers are temporarily attached over their own directories in a private mount namespace. The
+    /// overlay keeps its own clones of those mounts.
     fn mount_on_older_kernel(&self) -> Result<OwnedFd, OverlayError> {
-        ensure_own_mounts().map_err(step("make a mount namespace"))?;
+        ensure_own_mounts().map_err(step("create a mount namespace"))?;
         let all = || self.layers.iter().chain([&self.writable]);
         let attached = all().try_for_each(Layer::attach).map_err(failed("attach the layers"));
         let mounted = attached.and_then(|()| self.mount_with(Self::name_layers_together));
-        // Also after an error: nothing else of ours may see the directories with the container's ids. What wasn't
-        // attached can't be detached, which is as well.
+        // Detach even after an error, so no other code sees the directories with the container's IDs.
+        // Unmounting a layer that was never attached fails harmlessly.
         for layer in all() {
             let _detached = unmount(&layer.path, UnmountFlags::DETACH);
         }
@@ -108,17 +109,18 @@ impl Overlay {
         &self,
         name_layers: impl FnOnce(&Self, &OwnedFd) -> Result<(), OverlayError>,
     ) -> Result<OwnedFd, OverlayError> {
-        let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed("open"))?;
-        // Paths relative to our own descriptors: they reach detached mounts, and they are short.
-        set_current_dir("/proc/self/fd").map_err(step("look at our own descriptors"))?;
+        let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed("fsopen"))?;
+        // Use paths relative to /proc/self/fd: they are short, and they can refer to detached mounts.
+        set_current_dir("/proc/self/fd").map_err(step("chdir to /proc/self/fd"))?;
         let made = name_layers(self, &context).and_then(|()| self.create(&context));
-        set_current_dir("/").map_err(step("leave our own descriptors"))?;
+        set_current_dir("/").map_err(step("chdir to /"))?;
         made?;
         fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)
-            .map_err(failed("mount"))
+            .map_err(failed("fsmount"))
     }
 
-    /// One option per layer (Linux 6.7). The kernel wants the highest first.
+    /// Adds each layer with its own `lowerdir+` option (Linux 6.7). The kernel expects the highest layer
+    /// first.
     fn name_layers_singly(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         self.layers.iter().rev().try_for_each(|layer| {
             fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string())
@@ -126,7 +128,7 @@ impl Overlay {
         })
     }
 
-    /// All layers in one option.
+    /// Adds all layers in a single `lowerdir` option.
     fn name_layers_together(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         let names: Vec<String> =
             self.layers.iter().rev().map(|layer| layer.mount.as_raw_fd().to_string()).collect();
@@ -144,9 +146,9 @@ impl Overlay {
         set("upperdir", &format!("{writable}/upper"))?;
         set("workdir", &format!("{writable}/work"))?;
         MOVABLE.into_iter().try_for_each(|(key, value)| set(key, value))?;
-        // With ids mapped, the node's root has no id inside of the upper directory: the mounter must be the container's
-        // root, or the kernel can't make the work directory and quietly turns the mount read-only.
-        as_owner(self.owner, || fsconfig_create(context)).map_err(failed("create"))
+        // With an idmap, host root is unmapped in the upper directory. Mount as the container's root, or the
+        // kernel cannot create the work directory and silently makes the mount read-only.
+        as_owner(self.owner, || fsconfig_create(context)).map_err(failed("create the superblock"))
     }
 }
 
@@ -158,7 +160,7 @@ fn as_owner<T>(owner: u32, act: impl FnOnce() -> Result<T, Errno>) -> Result<T, 
     let errno = |errno: nix::Error| Errno::from_raw_os_error(errno as i32);
     setegid(Gid::from_raw(owner)).map_err(errno)?;
     seteuid(Uid::from_raw(owner)).map_err(errno)?;
-    // Leaving uid 0 took the effective capabilities; the permitted ones stayed.
+    // Switching from UID 0 cleared the effective capabilities but kept the permitted set.
     let raised = caps::read(None, CapSet::Permitted).and_then(|all| caps::set(None, CapSet::Effective, &all));
     let result = raised.map_err(|_| Errno::PERM).and_then(|()| act());
     seteuid(Uid::from_raw(0)).map_err(errno)?;

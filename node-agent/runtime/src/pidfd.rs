@@ -1,4 +1,4 @@
-//! Processes that can't be mistaken for another with the same pid.
+//! Process handles based on pidfds, which are safe against PID reuse.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -12,7 +12,7 @@ use rustix::process::{
 
 use crate::state::ProcessId;
 
-/// A process held by a pidfd. The descriptor is readable once the process has ended.
+/// A process referenced by a pidfd. The descriptor becomes readable when the process exits.
 #[derive(Debug)]
 pub struct Process {
     id: ProcessId,
@@ -26,41 +26,36 @@ impl AsFd for Process {
 }
 
 impl Process {
-    /// Opens the process that was recorded. `None` if that process is gone, even if another has its pid now.
-    ///
-    /// # Errors
-    /// When the kernel refuses for another reason.
+    /// Opens the process identified by `id`. Returns `None` if it has exited, even if its PID has been
+    /// reused.
     pub fn open(id: ProcessId) -> io::Result<Option<Self>> {
         let Some(pid) = Pid::from_raw(id.pid) else { return Ok(None) };
         let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
             Err(rustix::io::Errno::SRCH) => return Ok(None),
             pidfd => pidfd?,
         };
-        // The start time is read after the pidfd was opened: if it fits, the pidfd is of the process we mean.
+        // Read the start time after opening the pidfd: if it matches, the pidfd refers to the right process.
         Ok((start_ticks(id.pid) == Some(id.start_ticks)).then_some(Self { id, pidfd }))
     }
 
-    /// The pid in the node's pid namespace.
+    /// The PID in the host's PID namespace.
     #[must_use]
     pub fn pid(&self) -> i32 {
         self.id.pid
     }
 
-    /// Opens the process's network namespace, and never that of a later process with the same pid.
+    /// Opens the process's network namespace. Safe against PID reuse.
     ///
     /// # Errors
-    /// When the process has ended.
+    /// Fails if the process has exited.
     pub fn network(&self) -> io::Result<OwnedFd> {
         let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.id.pid))?;
-        // If the process still runs now, the pid was its own a moment ago.
+        // If the process is still running, the PID cannot have been reused before the open.
         let ended = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&Timespec::default()));
         if retry_on_intr(ended)? == 0 { Ok(namespace.into()) } else { Err(rustix::io::Errno::SRCH.into()) }
     }
 
-    /// Sends SIGKILL. Does nothing to a process that has ended.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Sends SIGKILL. Does nothing if the process has exited.
     pub fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(&self.pidfd, Signal::KILL) {
             Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -68,11 +63,7 @@ impl Process {
         }
     }
 
-    /// Waits until the process has ended, and reaps it if it is a child of the caller. `false` if it still runs after
-    /// `timeout`.
-    ///
-    /// # Errors
-    /// When waiting fails.
+    /// Waits for the process to exit, and reaps it if it is the caller's child. Returns `false` on timeout.
     pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
         let limit = Timespec::try_from(timeout).map_err(|_too_long| io::ErrorKind::InvalidInput)?;
         let poll = || poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&limit));
@@ -87,7 +78,7 @@ impl Process {
 }
 
 impl ProcessId {
-    /// Names the process that has `pid` now; `None` if there is none.
+    /// Identifies the process that currently has `pid`, if any.
     pub(crate) fn of(pid: i32) -> Option<Self> {
         Some(Self { pid, start_ticks: start_ticks(pid)? })
     }
@@ -105,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_recycled_pid_is_not_the_recorded_process() {
-        let me = ProcessId::of(i32::try_from(std::process::id()).expect("a pid")).expect("I run");
+        let me = ProcessId::of(i32::try_from(std::process::id()).expect("a pid")).expect("own process exists");
         assert!(Process::open(me).expect("open").is_some());
         let earlier = ProcessId { start_ticks: me.start_ticks - 1, ..me };
         assert!(Process::open(earlier).expect("open").is_none());
@@ -124,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    #[expect(clippy::zombie_processes, reason = "it is waited for by pidfd: that is the test")]
+    #[expect(clippy::zombie_processes, reason = "the test reaps the child through its pidfd")]
     fn a_child_is_waited_for_and_reaped() {
         let child = std::process::Command::new("/bin/sleep").arg("100").spawn().expect("spawn");
         let id = ProcessId::of(i32::try_from(child.id()).expect("a pid")).expect("runs");
@@ -133,8 +124,8 @@ mod tests {
         assert!(process.network().is_ok());
         process.kill().expect("kill");
         assert!(process.wait(Duration::from_secs(5)).expect("wait"));
-        assert_eq!(ProcessId::of(id.pid), None, "a zombie is left");
+        assert_eq!(ProcessId::of(id.pid), None, "the child was not reaped");
         let recycled = Process { id: ProcessId { pid: std::process::id().cast_signed(), ..id }, ..process };
-        assert!(recycled.network().is_err(), "it has the namespace of the pid's next owner");
+        assert!(recycled.network().is_err(), "opened the namespace of a process that reused the PID");
     }
 }

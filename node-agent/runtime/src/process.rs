@@ -1,7 +1,9 @@
-//! Turning a forked process into a container's program: user, limits, capabilities, seccomp, exec.
+//! Executes a container's command in a forked process, applying its user, rlimits, capabilities and seccomp
+//! filters.
 //!
-//! Used by init and by exec helpers, inside of the container's namespaces. [`Program::look_up`] does all that can fail
-//! for the workload's own fault; [`Program::execute`] gives up privileges in the one order that works, and execs.
+//! Used by init and the exec helper, inside the container's namespaces. [`Program::look_up`] performs the
+//! lookups that can fail because of the workload. [`Program::execute`] drops privileges in the required order
+//! and execs.
 
 mod command;
 mod privileges;
@@ -24,7 +26,7 @@ pub use privileges::missing_file_capabilities;
 pub(crate) use user::Identity;
 pub use user::{UserError, user_ids};
 
-/// Why a program can't be run.
+/// An error from resolving or executing a container's command.
 #[derive(Debug, Error)]
 pub(crate) enum ProgramError {
     #[error(transparent)]
@@ -33,25 +35,25 @@ pub(crate) enum ProgramError {
     Command(#[from] CommandError),
     #[error(transparent)]
     Seccomp(#[from] SeccompError),
-    #[error("enter the working directory {path}")]
+    #[error("failed to change to working directory {path}")]
     Directory {
         path: String,
         #[source]
         cause: io::Error,
     },
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Privileges {
         step: &'static str,
         #[source]
         cause: io::Error,
     },
-    #[error("set the limit {limit}")]
+    #[error("failed to set rlimit {limit}")]
     Limit {
         limit: String,
         #[source]
         cause: io::Error,
     },
-    #[error("execute {path}")]
+    #[error("failed to execute {path}")]
     Execute {
         path: String,
         #[source]
@@ -60,7 +62,7 @@ pub(crate) enum ProgramError {
 }
 
 impl ProgramError {
-    /// The exit code a shell would give, if it is the workload's or its image's own fault.
+    /// Returns the shell-style exit code if the workload or its image caused the error.
     pub(crate) fn exit_code(&self) -> Option<i32> {
         match self {
             Self::Command(error) => Some(error.exit_code()),
@@ -71,7 +73,7 @@ impl ProgramError {
     }
 }
 
-/// Everything looked up and checked; only [`Program::execute`] is missing.
+/// A resolved and validated command, ready for [`Program::execute`].
 #[derive(Debug)]
 pub(crate) struct Program {
     path: CString,
@@ -87,8 +89,8 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Looks everything up in the container's root, which must be the caller's root already. `user` overrides the
-    /// numbers in `process`.
+    /// Resolves the user and executable in the container's root filesystem, which must already be the
+    /// caller's root. `user` overrides the numeric IDs in `process`.
     pub(crate) fn look_up(
         process: &Process,
         user: Option<&str>,
@@ -119,12 +121,12 @@ impl Program {
         })
     }
 
-    /// The user id that the program will have.
+    /// The UID that the command will run as.
     pub(crate) fn uid(&self) -> u32 {
         self.identity.uid
     }
 
-    /// Becomes the program. Returns only if that failed.
+    /// Drops privileges and execs the command. Returns only on failure.
     pub(crate) fn execute(&self) -> ProgramError {
         match self.give_up_privileges() {
             Ok(()) => match execve(&self.path, &self.args, &self.env) {
@@ -134,8 +136,9 @@ impl Program {
         }
     }
 
-    /// The order matters: limits and bounding set need root; ids go before the other sets, because a change of uid clears
-    /// them; a filter without no-new-privileges needs CAP_SYS_ADMIN, so then it comes first.
+    /// Drops privileges in a fixed order. Rlimits and the bounding set require root. The user changes before
+    /// the other capability sets are applied, because a UID change clears them. Without no-new-privileges,
+    /// installing seccomp requires `CAP_SYS_ADMIN`, so it happens before capabilities are dropped.
     fn give_up_privileges(&self) -> Result<(), ProgramError> {
         privileges::apply_rlimits(&self.rlimits)?;
         let step = |step| move |cause: io::Error| ProgramError::Privileges { step, cause };
@@ -145,7 +148,7 @@ impl Program {
         self.capabilities.drop_bounding().map_err(step("drop capabilities from the bounding set"))?;
         self.become_user().map_err(step("change user and groups"))?;
         self.capabilities.set_others().map_err(step("set capabilities"))?;
-        // After the change of user: a directory may be readable for that user only, or not for it.
+        // Change directory after switching users, so that access is checked for the container's user.
         enter_directory(&self.directory)
             .map_err(|cause| ProgramError::Directory { path: self.directory.clone(), cause })?;
         if let Some(bits) = self.umask {
@@ -166,7 +169,7 @@ impl Program {
         let (uid, gid) = (Uid::from_raw(*uid), Gid::from_raw(*gid));
         setresgid(gid, gid, gid)?;
         setresuid(uid, uid, uid)?;
-        // A change of user forgets this.
+        // Changing credentials clears the parent-death signal.
         nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
         Ok(())
     }
@@ -174,29 +177,29 @@ impl Program {
     fn cannot_execute(&self, errno: nix::Error) -> ProgramError {
         let path = self.path.to_string_lossy().into_owned();
         match errno {
-            // The file was there when we looked: what is missing is its interpreter.
+            // The file existed at lookup, so its interpreter must be missing.
             nix::Error::ENOENT => CommandError::Interpreter { path }.into(),
             errno => ProgramError::Execute { path, cause: errno.into() },
         }
     }
 }
 
-/// Changes to the working directory and makes sure that it lies within the container. A path can lead out through a
-/// descriptor (`/proc/self/fd/5`) or another process; the kernel then has no path from the root to name it by.
+/// Changes to the working directory and verifies that it is inside the container. A path can escape through a
+/// descriptor (`/proc/self/fd/5`) or another process, in which case `getcwd` finds no path from the root.
 fn enter_directory(path: &str) -> io::Result<()> {
     chdir(path)?;
     match rustix::process::getcwd(Vec::new()) {
         Ok(name) if name.to_bytes().starts_with(b"/") => Ok(()),
-        // "(unreachable)/..." from the kernel; the C library makes an error of it.
+        // The kernel returns "(unreachable)/...", which libc turns into ENOENT.
         Ok(_) | Err(Errno::NOENT) => Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "the directory lies outside of the container",
+            "directory is outside the container",
         )),
         Err(errno) => Err(errno.into()),
     }
 }
 
-/// The set the specification names.
+/// Converts a capability set from the OCI spec.
 pub(crate) fn capability_set(set: Option<&oci_spec::runtime::Capabilities>) -> CapsHashSet {
     let name =
         |capability: &oci_spec::runtime::Capability| format!("CAP_{capability}").parse::<Capability>().ok();
@@ -215,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_directory_that_the_root_does_not_lead_to_is_refused() {
-        // A thread with a working directory of its own, so that other tests keep theirs.
+        // Use a thread with its own working directory, so other tests are unaffected.
         let enter = || {
             unshare(CloneFlags::CLONE_FS).expect("a working directory of its own");
             enter_directory("/proc/self").expect("an ordinary directory");
@@ -224,6 +227,6 @@ mod tests {
             enter_directory(&format!("/proc/self/fd/{}", elsewhere.as_raw_fd())).expect_err("refused")
         };
         let refused = std::thread::spawn(enter).join().expect("a result");
-        assert_eq!(refused.to_string(), "the directory lies outside of the container");
+        assert_eq!(refused.to_string(), "directory is outside the container");
     }
 }

@@ -1,7 +1,7 @@
-//! The program that shims and exec helpers run: the calling program itself, through a private read-only mount.
+//! The binary that shims and helpers re-exec, opened through a private read-only mount.
 //!
-//! A container without a private user namespace runs as the node's root. It could open the program's file for writing
-//! by way of `/proc/<pid>/exe` of a process that is about to enter it (CVE-2019-5736).
+//! A container without a user namespace runs as host root. Without the read-only mount, it could overwrite
+//! the binary through `/proc/<pid>/exe` of a process that is entering the container (CVE-2019-5736).
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -13,15 +13,15 @@ use thiserror::Error;
 
 use crate::sys::{Depth, MountAttr, mount_setattr};
 
-/// An open program. Later changes of its path don't matter.
+/// An open descriptor of the shim binary, unaffected by later changes to its path.
 #[derive(Debug)]
 pub(crate) struct Program {
     fd: OwnedFd,
 }
 
-/// Why the program for shims couldn't be opened.
+/// An error from opening the shim binary.
 #[derive(Debug, Error)]
-#[error("open the program for shims, {path}")]
+#[error("failed to open shim binary {path}")]
 pub struct ProgramError {
     path: PathBuf,
     #[source]
@@ -29,7 +29,7 @@ pub struct ProgramError {
 }
 
 impl Program {
-    /// Opens `path` through a private read-only mount, or plainly where that isn't allowed.
+    /// Opens `path` through a private read-only mount, or directly if mounting is not permitted.
     pub(crate) fn open(path: &Path) -> Result<Self, ProgramError> {
         let plain = || rustix::fs::openat(CWD, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
         match read_only_mount(path) {

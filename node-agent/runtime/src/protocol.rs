@@ -1,4 +1,4 @@
-//! What agent and shim say to each other. A message is JSON, in one packet of a `SOCK_SEQPACKET` socket
+//! The protocol between agent and shim. Each message is JSON in one `SOCK_SEQPACKET` packet
 //! ([`super::channel`]).
 //!
 //! A connection carries one request and its reply. After [`Request::Subscribe`] the shim sends [`Event`]s instead,
@@ -19,94 +19,94 @@ use crate::state::{Exit, Hook, State};
 /// The socket's file name inside of the instance's run directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
 
-/// No message is longer.
+/// Maximum size of an encoded message.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// What the agent asks.
+/// A request from the agent to a shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case")]
 pub(crate) enum Request {
-    /// Tell the container's state.
+    /// Return the container's state.
     Status,
-    /// Send every change as an [`Event`], the present state first.
+    /// Stream an [`Event`] for every change, starting with the current state.
     Subscribe,
-    /// Send the container's output on this connection from now on ([`super::attached`]). The reply comes with the descriptor
-    /// for the container's input, if there is one.
+    /// Stream the container's output on this connection ([`super::attached`]). The reply carries the
+    /// container's stdin descriptor, if there is one.
     Attach,
-    /// Make cgroup, namespaces and root file system from `spec.json`, and hold init at the gate.
+    /// Create the cgroup, namespaces and root filesystem from `spec.json`, and keep init waiting for
+    /// [`Request::Start`].
     Create,
-    /// Make cgroup and mounts for a container that will be restored, and start CRIU, but no process of the container.
+    /// Prepare a restore: create the cgroup and mounts and start CRIU, but no container process.
     Prepare(RestoreOrder),
-    /// Open the gate: run the container's program.
+    /// Execute the container's command.
     Start,
     /// Send a signal to init.
     Signal {
-        /// The signal's number.
         signal: i32,
     },
-    /// Kill every process of the container, frozen or not.
+    /// Kill all processes in the container, including frozen ones.
     KillAll,
-    /// Leave the freezer to the agent, and thaw the container for no lease until [`Request::Resume`].
+    /// Hand control of the freezer to the agent: lease renewals don't thaw the container until
+    /// [`Request::Resume`].
     Hold,
     /// Freeze the container until [`Request::Resume`].
     Pause,
     /// Undo [`Request::Hold`] and [`Request::Pause`].
     Resume,
-    /// Bring all that the frozen container has written into its log, and beside it the lines that it hasn't ended.
+    /// Flush the frozen container's output to its log, and save incomplete lines next to the log.
     PutAside,
-    /// Let the container run until a moment, and freeze it then. A moment that is past freezes it at once.
+    /// Set the time at which the lease expires and the container is frozen. A time in the past freezes it
+    /// immediately.
     Lease {
-        /// The moment by [`dray_linux::clock::boot_ms`]. `None` is for ever.
+        /// The expiry time on the [`crate::boot_ms`] clock. `None` means no expiry.
         until_ms: Option<u64>,
     },
-    /// Restore the container from its checkpoint, with the memory whose descriptors come along. The shim answers at
-    /// once, and tells the rest by [`Event`]s.
+    /// Restore the container from its checkpoint, using the page store in the attached descriptors. The shim
+    /// replies immediately and reports progress through [`Event`]s.
     Restore,
-    /// Give this connection to the pager, which asks the agent for memory on it
+    /// Hand this connection to the pager, which uses it to request pages from the agent
     /// (`container_checkpoint::pager::supply`).
     Supply,
-    /// Answer the hook in which CRIU waits.
+    /// Reply to the hook at which CRIU is waiting.
     Answer {
-        /// The hook.
         hook: Hook,
-        /// Whether CRIU may go on.
+        /// Whether CRIU should continue the restore.
         proceed: bool,
     },
-    /// End the shim. Refused while a container exists.
+    /// Shut down the shim. Rejected while the container has a process.
     Shutdown,
-    /// Kill every process of the container, and end the shim when they are gone.
+    /// Kill all processes in the container, then shut down the shim.
     Destroy,
 }
 
-/// What a shim needs to prepare a restore.
+/// The parameters that a shim needs to prepare a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreOrder {
-    /// CRIU's program.
+    /// Path of the CRIU binary.
     pub criu: PathBuf,
-    /// Where the checkpoint's images will be.
+    /// The directory that will contain the CRIU images.
     pub images_dir: PathBuf,
-    /// Where CRIU writes its log.
+    /// The directory for CRIU's log.
     pub log_dir: PathBuf,
-    /// How much CRIU logs.
+    /// CRIU's log verbosity.
     pub log_level: LogLevel,
-    /// What becomes of the container's open connections.
+    /// How the container's open connections are handled on restore.
     pub connections: Connections,
-    /// How much of the restored container is verified.
+    /// How thoroughly the restored container is verified.
     pub verify: Verify,
 }
 
-/// What the shim answers.
+/// A shim's reply to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "kebab-case")]
 pub(crate) enum Reply {
-    /// The request was carried out.
+    /// The request succeeded.
     Done {
-        /// The container's state afterwards.
+        /// The container's state after the request.
         state: Box<State>,
     },
-    /// The request was not carried out.
+    /// The request was rejected or failed.
     Refused {
-        /// The reason.
         refusal: Refusal,
     },
 }
@@ -116,22 +116,21 @@ pub(crate) enum Reply {
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Refusal {
     /// The container's phase doesn't allow the request.
-    #[error("{request} is not possible: {reason}")]
+    #[error("cannot {request}: {reason}")]
     Phase {
-        /// The request's name.
+        /// The rejected operation, as a verb.
         request: String,
-        /// What stands against the request.
         reason: String,
     },
-    /// The program can't run, and the workload or its image is at fault.
+    /// The container's command cannot run because of the workload or its image.
     #[error("{message}")]
     Program {
-        /// The reason for the user, for example `command not found in image: foo`.
+        /// A user-facing message, for example `command not found in image: foo`.
         message: String,
         /// 127 for a missing command, 126 for one that can't be executed, else 125.
         code: i32,
     },
-    /// The node is at fault.
+    /// The request failed because of a problem on the node.
     #[error("{message}")]
     Failed {
         /// The error and its causes.
@@ -139,57 +138,54 @@ pub enum Refusal {
     },
 }
 
-/// What the shim tells its subscribers.
+/// A container event that the shim sends to its subscribers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum Event {
-    /// The present state, which is sent first.
+    /// The container's current state, sent first on each subscription.
     State {
-        /// The container's state.
         state: Box<State>,
     },
-    /// The container has ended, and its record is written.
+    /// The container has exited and its final state has been written.
     Exited {
-        /// How the container ended.
         exit: Exit,
     },
-    /// The lease ran out; the container is frozen.
+    /// The lease expired and the container is frozen.
     Fenced,
     /// A new lease thawed the container.
     Unfenced,
-    /// CRIU waits in a hook for the agent's answer.
+    /// CRIU is waiting at a hook for the agent's reply.
     Held {
-        /// The hook.
         hook: Hook,
-        /// The restored init, in the node's pid namespace.
+        /// The host PID of the restored init.
         pid: i32,
     },
-    /// The restored container runs.
+    /// The restored container is running.
     Restored {
-        /// The container's init, in the node's pid namespace.
+        /// The host PID of the container's init.
         pid: i32,
     },
-    /// The restored container has all of its memory. This may come before [`Event::Restored`].
+    /// All memory pages of the restored container are loaded. This may arrive before [`Event::Restored`].
     Filled {
-        /// The number of pages that were filled.
+        /// The number of pages loaded.
         pages: u64,
         /// The number of page faults that the container waited for.
         faults: u64,
-        /// How long filling took, in milliseconds.
+        /// How long loading the pages took, in milliseconds.
         ms: u64,
     },
-    /// The restore failed. Nothing but directories is left of the container.
+    /// The restore failed. Only the container's directories remain.
     RestoreFailed {
-        /// The reason, with the last errors in CRIU's log.
+        /// The error message, including the last errors from CRIU's log.
         message: String,
     },
 }
 
-/// Why a request to a shim failed.
+/// An error from a request to a shim.
 #[derive(Debug, Error)]
 pub enum RequestError {
-    /// The shim is gone: nobody listens at its socket.
-    #[error("connect to the shim of {instance}")]
+    /// The shim has exited: nothing is listening on its socket.
+    #[error("failed to connect to the shim of {instance}")]
     Connect {
         /// The container whose shim it is.
         instance: InstanceId,
@@ -197,8 +193,8 @@ pub enum RequestError {
         #[source]
         cause: io::Error,
     },
-    /// The shim couldn't be asked, or gave no proper answer. It may live.
-    #[error("talk to the shim of {instance}")]
+    /// Sending the request or receiving a valid reply failed. The shim may still be alive.
+    #[error("failed to communicate with the shim of {instance}")]
     Talk {
         /// The container whose shim it is.
         instance: InstanceId,
@@ -206,7 +202,7 @@ pub enum RequestError {
         #[source]
         cause: io::Error,
     },
-    /// The shim answered no.
+    /// The shim rejected the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }

@@ -1,7 +1,8 @@
-//! Removes directories that containers have written, however deep they are.
+//! Removes container-written directory trees of any depth.
 //!
-//! A container can nest directories deeper than the stack allows a recursion, and deeper than there are descriptors. So
-//! only the lowest few are kept open on the way down, and those above are opened again through `..`.
+//! A container can nest directories deeply enough to exhaust the stack or the descriptor limit. The traversal
+//! is therefore iterative and keeps only the deepest directories open, reopening their ancestors through
+//! `..`.
 
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
@@ -16,18 +17,18 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::path::Arg;
 
-/// How many directories are open at most. One that is opened again is read from its beginning, so a small number costs
-/// time.
+/// Maximum number of directories held open. A reopened directory is read again from the start, so a low value
+/// is slower.
 const OPEN_MAX: usize = 32;
 
 const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Removes a directory and all that is in it, but not what is mounted there. Does nothing if the directory doesn't
+/// Recursively removes a directory without crossing mount points. Does nothing if the directory does not
 /// exist.
 ///
 /// # Errors
-/// When `path` isn't a directory, or something in it can't be removed. It may be called again.
+/// Fails if `path` is not a directory or an entry cannot be removed. The call can be retried.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     match open(path, DIRECTORY, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
@@ -36,10 +37,10 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     Ok(remove(CWD, path, AtFlags::REMOVEDIR)?)
 }
 
-/// Removes all that is in a directory.
+/// Removes the contents of a directory.
 fn empty(top: Level) -> Result<(), Errno> {
     let mut level = top;
-    // Those above it. The nearest are open.
+    // Ancestors of the current directory. Only the nearest ones stay open.
     let (mut open, mut closed) = (VecDeque::new(), Vec::new());
     loop {
         if let Some(below) = level.clear()? {
@@ -62,7 +63,7 @@ struct Level {
     entries: Dir,
     /// Device and inode.
     identity: (u64, u64),
-    /// The directory in it that is emptied first.
+    /// The subdirectory currently being emptied.
     below: Option<CString>,
 }
 
@@ -72,7 +73,7 @@ impl Level {
         Ok(Self { entries: Dir::new(directory)?, identity: (stat.st_dev, stat.st_ino), below: None })
     }
 
-    /// Removes what is in it up to a directory that isn't empty, and opens that.
+    /// Removes entries until it reaches a non-empty subdirectory, which it opens and returns.
     fn clear(&mut self) -> Result<Option<Self>, Errno> {
         if let Some(emptied) = self.below.take() {
             remove(self.entries.fd()?, &emptied, AtFlags::REMOVEDIR)?;
@@ -91,10 +92,10 @@ impl Level {
         Ok(None)
     }
 
-    /// Removes an entry, unless it is a directory with something in it.
+    /// Removes an entry. Returns `false` if it is a non-empty directory.
     fn remove_entry(&self, name: &CStr, kind: FileType) -> Result<bool, Errno> {
         let directory = self.entries.fd()?;
-        // Not every file system says what an entry is.
+        // Some filesystems don't report entry types, so this may still be a directory.
         if kind != FileType::Directory {
             match remove(directory, name, AtFlags::empty()) {
                 Err(Errno::ISDIR) => {}
@@ -102,21 +103,21 @@ impl Level {
             }
         }
         match remove(directory, name, AtFlags::REMOVEDIR) {
-            // It may say either (rmdir(2)).
+            // rmdir(2) allows either error for a non-empty directory.
             Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(false),
             removed => removed.map(|()| true),
         }
     }
 
-    /// The directory that it is in, which was open before: nothing else may be emptied.
+    /// Reopens the parent directory and verifies its `identity`, so that no other directory is emptied.
     fn parent(&self, identity: (u64, u64)) -> Result<Self, Errno> {
         let parent = Self::new(openat(self.entries.fd()?.as_fd(), "..", DIRECTORY, Mode::empty())?)?;
-        // Somebody has moved it.
+        // A mismatch means that the directory was moved.
         if parent.identity == identity { Ok(parent) } else { Err(Errno::STALE) }
     }
 }
 
-/// Removes a name; what is gone already is fine.
+/// Unlinks `name`, ignoring `ENOENT`.
 fn remove(directory: impl AsFd, name: impl Arg, flags: AtFlags) -> Result<(), Errno> {
     match unlinkat(directory, name, flags) {
         Err(Errno::NOENT) => Ok(()),

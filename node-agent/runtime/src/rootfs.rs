@@ -1,7 +1,8 @@
-//! The container's mounts that are made outside of it, as detached mounts: overlay root, tmpfs, binds, cgroup.
+//! Creates a container's mounts from the host as detached mounts: overlayfs root, tmpfs, bind and cgroup
+//! mounts.
 //!
-//! Works as the node's root, in the shim. The results are plain file descriptors: init attaches them in its own mount
-//! namespace, a restore attaches them where CRIU finds them. Nothing becomes visible on the node.
+//! Runs in the shim as host root and returns file descriptors. Init attaches them in its mount namespace, and
+//! a restore attaches them where CRIU expects them. No mount becomes visible on the host.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -27,22 +28,22 @@ use crate::overlay::{Layer, Overlay, OverlayError};
 use crate::state::Backing;
 use crate::sys::{Depth, MountAttr, mount_setattr};
 
-/// A mount couldn't be made.
+/// An error from preparing a container's mounts.
 #[derive(Debug, Error)]
 pub(crate) enum RootfsError {
     #[error(transparent)]
     Plan(#[from] MountPlanError),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("fill /dev")]
+    #[error("failed to populate /dev")]
     Devices(#[from] DeviceError),
-    #[error("create {path}")]
+    #[error("failed to create {path}")]
     Create {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("{what} {path}")]
+    #[error("failed to {what} {path}")]
     Mount {
         what: &'static str,
         path: PathBuf,
@@ -53,23 +54,23 @@ pub(crate) enum RootfsError {
     Overlay(#[from] OverlayError),
 }
 
-/// Attributes of everything that holds no programs and no devices.
+/// Mount attributes for filesystems that contain no executables or devices.
 const INERT: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
-/// One mount below the root.
+/// One mount to set up under the container's root.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
-    /// Where the container sees it.
+    /// The mount point inside the container.
     pub destination: PathBuf,
     pub what: What,
 }
 
-/// How a mount comes to be.
+/// How init sets up a mount.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum What {
-    /// It is there, detached, and only wants attaching.
+    /// Attach a detached mount that the shim has prepared.
     Attach(Backing),
-    /// It shows a namespace, so init makes it.
+    /// Create a kernel filesystem, which init must do because it is tied to a namespace.
     Make {
         fs: KernelFs,
         /// `MOUNT_ATTR_*` flags.
@@ -78,7 +79,7 @@ pub(crate) enum What {
     },
 }
 
-/// What is mounted below the root, in this order, and the detached mounts for those steps that attach one.
+/// The ordered mount steps under the root, with one detached mount for each attach step.
 #[derive(Debug, Default)]
 pub(crate) struct Steps {
     pub steps: Vec<Step>,
@@ -92,18 +93,18 @@ impl Steps {
     }
 }
 
-/// A container's file system, in pieces.
+/// The detached mounts that make up a container's filesystem.
 #[derive(Debug)]
 pub(crate) struct Rootfs {
-    /// The overlay.
+    /// The overlayfs root.
     pub root: OwnedFd,
-    /// What goes below it.
+    /// The mounts under the root.
     pub below: Steps,
-    /// An empty read-only directory, for masked ones.
+    /// An empty read-only directory, used to mask directories.
     pub empty: OwnedFd,
 }
 
-/// Makes everything that `bundle` asks for, with the ids of `userns`.
+/// Prepares all mounts of `bundle`, idmapped to `userns`.
 pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<Rootfs, RootfsError> {
     Ok(Rootfs {
         root: overlay(bundle, userns)?,
@@ -112,22 +113,23 @@ pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result
     })
 }
 
-/// What can be mounted only when everything of a restore has arrived: the overlay, whose upper directory is filled until then,
-/// and the container's volumes, each with the place where the container sees it.
+/// Prepares the mounts of a restore that must wait until all data has arrived: the overlay, whose upper
+/// directory is written until then, and the volumes.
 pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, Steps), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let userns = userns.as_ref().map(AsFd::as_fd);
     Ok((overlay(bundle, userns)?, prepare_steps(bundle, userns, MountPlan::is_volume)?))
 }
 
-/// All other mounts of a restore, and an empty directory for masked ones.
+/// Prepares the mounts of a restore that [`prepare_late`] does not cover, and the empty directory used for
+/// masking.
 pub(crate) fn prepare_early(bundle: &Bundle) -> Result<(Steps, OwnedFd), RootfsError> {
     let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
     let steps = prepare_steps(bundle, userns.as_ref().map(AsFd::as_fd), |plan| !plan.is_volume())?;
     Ok((steps, empty_dir(bundle)?))
 }
 
-/// Where the container sees its volumes, in the order of [`prepare_late`].
+/// Returns the mount points of the container's volumes, in the order of [`prepare_late`].
 pub(crate) fn volumes(bundle: &Bundle) -> Result<Vec<PathBuf>, RootfsError> {
     let plans = plan_mounts(bundle.spec.mounts().as_deref().unwrap_or_default())?;
     Ok(plans.into_iter().filter(MountPlan::is_volume).map(|plan| plan.destination).collect())
@@ -177,7 +179,7 @@ fn prepare_mount(
     Ok(())
 }
 
-/// The overlay over all layers, with the ids of `userns`.
+/// Mounts the overlay of all layers, idmapped to `userns`.
 pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
     make_dir(&bundle.upper_dir(), 0o755)?;
     make_dir(&bundle.work_dir(), 0o700)?;
@@ -191,13 +193,13 @@ pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result
     Ok(Overlay { layers, writable, owner: bundle.root_id() }.mount()?)
 }
 
-/// The overlay's upper directory, for reading. No device in it can be opened.
+/// Opens the overlay's upper directory through a read-only, `nodev` mount.
 pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
     let attr = MountAttr { set: libc::MOUNT_ATTR_RDONLY | INERT, ..MountAttr::default() };
     bind(&bundle.upper_dir(), BindOptions::default(), attr)
 }
 
-/// A detached copy of the mount at `path`.
+/// Creates a detached bind mount of `path`.
 fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, RootfsError> {
     let failed = |what| move |cause: io::Error| RootfsError::Mount { what, path: path.to_owned(), cause };
     let depth = if options.recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
@@ -210,11 +212,10 @@ fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, R
         | depth;
     let mount = open_tree(source, "", flags).map_err(io::Error::from).map_err(failed("open"))?;
     mount_setattr(mount.as_fd(), MountAttr { propagation: libc::MS_PRIVATE, ..attr }, Depth::Tree)
-        .map_err(failed("set up"))?;
+        .map_err(failed("set mount attributes on"))?;
     Ok(mount)
 }
 
-/// Forbids writing.
 pub(crate) fn set_read_only(mount: BorrowedFd<'_>, depth: Depth) -> io::Result<()> {
     mount_setattr(mount, MountAttr { set: libc::MOUNT_ATTR_RDONLY, ..MountAttr::default() }, depth)
 }
@@ -232,7 +233,7 @@ fn idmap_attr(userns: Option<BorrowedFd<'_>>) -> MountAttr {
     })
 }
 
-/// A new tmpfs, owned by `owner` unless its options say otherwise.
+/// Creates a detached tmpfs, owned by `owner` unless `data` sets another owner.
 fn tmpfs(
     destination: &Path,
     data: &[(String, Option<String>)],
@@ -249,13 +250,14 @@ fn tmpfs(
         fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attribute_flags(attributes))
     };
     make().map_err(|errno: Errno| RootfsError::Mount {
-        what: "make the tmpfs for",
+        what: "create a tmpfs for",
         path: destination.to_owned(),
         cause: errno.into(),
     })
 }
 
-/// Sets a file system's own options. Ids are the container's, so they are moved into its range (which starts at `base`).
+/// Sets filesystem-specific mount options. `uid` and `gid` are container IDs, so they are shifted by `base`
+/// into the host range.
 pub(crate) fn set_data(context: &OwnedFd, data: &[(String, Option<String>)], base: u32) -> Result<(), Errno> {
     for (key, value) in data {
         match (key.as_str(), value) {
@@ -270,7 +272,7 @@ pub(crate) fn set_data(context: &OwnedFd, data: &[(String, Option<String>)], bas
     Ok(())
 }
 
-/// The flags as the wrapper's type; the kernel's numbers are the same.
+/// Converts raw `MOUNT_ATTR_*` flags to the rustix type.
 pub(crate) fn attribute_flags(attributes: u64) -> MountAttrFlags {
     MountAttrFlags::from_bits_retain(u32::try_from(attributes).unwrap_or(u32::MAX))
 }
@@ -282,7 +284,8 @@ fn devices(bundle: &Bundle, plan: &MountPlan) -> Result<OwnedFd, RootfsError> {
     Ok(mount)
 }
 
-/// The container's own cgroup, read-only: the v2 directory itself, or a tmpfs with one directory per v1 hierarchy.
+/// Prepares read-only mounts of the container's cgroup: the v2 directory itself, or a tmpfs with one
+/// directory per v1 hierarchy.
 fn cgroup_mounts(
     cgroup: &Cgroup,
     plan: &MountPlan,
@@ -295,7 +298,8 @@ fn cgroup_mounts(
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
-    // The `devices` and `blkio` hierarchies belong to the node, and a container must have the same mounts on every node.
+    // Hide `devices` and `blkio`: their use varies by node, and a container must have the same mounts on
+    // every node.
     let shown = cgroup
         .hierarchies
         .iter()
@@ -309,7 +313,7 @@ fn cgroup_mounts(
         made.map_err(|errno| RootfsError::Create { path: plan.destination.join(name), cause: errno.into() })?;
     }
     set_read_only(directory.as_fd(), Depth::One).map_err(|cause| RootfsError::Mount {
-        what: "make read-only",
+        what: "set the read-only flag on",
         path: plan.destination.clone(),
         cause,
     })?;

@@ -1,4 +1,4 @@
-//! What a container may do: default capabilities, system calls, hidden and read-only paths.
+//! Container security defaults: capabilities, seccomp profile, masked paths and read-only paths.
 
 mod filter;
 mod profile;
@@ -8,9 +8,9 @@ use oci_spec::runtime::{Capabilities, Capability};
 pub(crate) use filter::{SeccompError, SeccompFilters};
 pub use profile::default_seccomp;
 
-/// The capabilities that a container has in its own user namespace. Docker gives three more: `MKNOD`, by which a
-/// container without a private id range could make devices of the node, `AUDIT_WRITE`, by which it could write to
-/// the node's audit log, and `NET_RAW`, by which it could pretend to be another one. Pings need none.
+/// The default capabilities of a container in its user namespace. These are Docker's defaults minus `MKNOD`
+/// (could create host devices without a user namespace), `AUDIT_WRITE` (could write to the host's audit log)
+/// and `NET_RAW` (could spoof other containers). Ping works without them.
 #[must_use]
 pub fn default_capabilities() -> Capabilities {
     [
@@ -29,7 +29,7 @@ pub fn default_capabilities() -> Capabilities {
     .into()
 }
 
-/// Files and directories that tell about the node. A container sees empty ones instead.
+/// Paths that expose host information, which are masked in containers by default.
 #[must_use]
 pub fn default_masked_paths() -> Vec<String> {
     [
@@ -50,7 +50,7 @@ pub fn default_masked_paths() -> Vec<String> {
     .into()
 }
 
-/// Paths by which a container could change the node. They are read-only for it.
+/// Paths through which a container could modify the host, which are read-only by default.
 #[must_use]
 pub fn default_readonly_paths() -> Vec<String> {
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"].map(str::to_owned).into()

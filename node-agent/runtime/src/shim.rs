@@ -1,10 +1,10 @@
 //! The shim: the small process that is a container's parent and outlives the agent.
 //!
-//! A single-threaded loop around `poll`. It owns the container's output pipes and its log, reaps init and records the
-//! exit, freezes the container when its lease runs out, and answers an agent (any agent) on a socket. It decides nothing
-//! about the cluster, and removes nothing: what is left of a container is the agent's to look at and delete.
+//! The shim is a single-threaded `poll` loop. It owns the container's output pipes and log, reaps init and
+//! records its exit, freezes the container when its lease expires, and serves agent requests on a socket. It
+//! makes no cluster decisions and deletes nothing: the agent inspects and removes exited containers.
 //!
-//! If the shim dies, its container dies with it: nobody would be left to freeze it when its lease ends.
+//! If the shim dies, its container is killed, because nothing else could freeze it on lease expiry.
 
 pub(crate) mod attached;
 mod companion;
@@ -41,21 +41,21 @@ use output::Output;
 use restore::Restore;
 use timer::Timer;
 
-/// More agents than this don't talk to one shim.
+/// Maximum number of accepted connections that have not sent their request yet.
 const PEERS_MAX: usize = 32;
 
-/// The shim can't go on.
+/// A fatal error in the shim.
 #[derive(Debug, Error)]
 pub(crate) enum ShimError {
     #[error("usage: shim --instance-dir DIR --run-dir DIR, with a listening socket as standard input")]
     Usage,
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Spec {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
@@ -63,41 +63,41 @@ pub(crate) enum ShimError {
     },
 }
 
-/// The shim's state of mind.
+/// The in-memory state of the shim's event loop.
 struct Shim {
     dir: PathBuf,
     run_dir: PathBuf,
     bundle: Bundle,
     state: State,
     listener: OwnedFd,
-    /// Connections whose request is still to come.
+    /// Accepted connections that have not sent their request yet.
     peers: Vec<Channel>,
     subscribers: Vec<Channel>,
-    /// Runs while the container may.
+    /// Fires when the container's lease expires.
     lease: Timer,
-    /// Runs while the record isn't on disk.
+    /// Fires when the persisted exit state is due to be synced to disk.
     sync: Timer,
     unsynced: bool,
-    /// The container's init, as long as it lives.
+    /// A pidfd of the container's init, until it is reaped.
     init: Option<OwnedFd>,
-    /// Init waits behind it.
+    /// Blocks init until the container is started.
     gate: Option<Gate>,
     output: Option<Output>,
-    /// A restore that waits for its checkpoint.
+    /// A prepared restore that is waiting for its checkpoint data.
     prepared: Option<Restore>,
-    /// The CRIU that restores, as long as it does.
+    /// A pidfd of the CRIU process, while a restore is in progress.
     restoring: Option<OwnedFd>,
-    /// The agent's answer to the hook that is held.
+    /// The agent's reply to the pending CRIU hook: whether to proceed.
     restore_verdict: Option<bool>,
-    /// Memory that the container is still to get.
+    /// The state of lazy page loading after a restore.
     filling: Filling,
-    /// Ends the loop once nothing of the container is left.
+    /// Whether to exit the loop once the container's init is gone.
     ending: bool,
-    /// Who asked for that end, and is told when it has come.
+    /// Connections that requested the shutdown and get their reply when it completes.
     waiting_for_end: Vec<Channel>,
 }
 
-/// Something to attend to.
+/// An event source that `poll` reported as ready.
 #[derive(Debug, Clone, Copy)]
 enum Ready {
     Output,
@@ -111,18 +111,19 @@ enum Ready {
     CriuEnd,
 }
 
-/// Runs the shim until it is told to end. `args` are those after `shim`.
+/// Entry point of the shim, which runs until it is shut down. `args` are the arguments after `shim`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
     match Shim::begin(args).and_then(Shim::attend) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain("end", &error);
+            complain("exiting on error", &error);
             ExitCode::FAILURE
         }
     }
 }
 
-/// Standard error is a file in the instance's directory. A disk that is full is no reason to end, and a container with us.
+/// Logs an error to stderr, which is `shim.log`. Write errors are ignored, so a full disk cannot kill the
+/// shim and its container.
 fn complain(what: &str, error: &dyn std::error::Error) {
     let _unheard = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
 }
@@ -140,9 +141,9 @@ impl Shim {
         let listener = detach().map_err(failed("detach from the agent"))?;
         open_many_files();
         let mut bundle = read_spec(Path::new(dir))?;
-        bundle.load_secret_env().map_err(failed("read the secret variables"))?;
+        bundle.load_secret_env().map_err(failed("read the secret environment variables"))?;
         let own = i32::try_from(std::process::id()).ok().and_then(ProcessId::of);
-        let own = own.ok_or_else(|| failed("find myself in /proc")(io::ErrorKind::NotFound.into()))?;
+        let own = own.ok_or_else(|| failed("find the shim process in /proc")(io::ErrorKind::NotFound.into()))?;
         let mut shim = Self {
             dir: dir.into(),
             run_dir: run_dir.into(),
@@ -151,8 +152,8 @@ impl Shim {
             listener,
             peers: Vec::new(),
             subscribers: Vec::new(),
-            lease: Timer::new().map_err(failed("make a timer"))?,
-            sync: Timer::new().map_err(failed("make a timer"))?,
+            lease: Timer::new().map_err(failed("create a timer"))?,
+            sync: Timer::new().map_err(failed("create a timer"))?,
             unsynced: false,
             init: None,
             gate: None,
@@ -164,7 +165,7 @@ impl Shim {
             ending: false,
             waiting_for_end: Vec::new(),
         };
-        // So that even a shim that never answers can be found, and ended.
+        // Persist the shim's PID right away, so that it can be found and killed even if it never responds.
         shim.record();
         Ok(shim)
     }
@@ -182,34 +183,35 @@ impl Shim {
             self.sync_now();
         }
         let end = Reply::Done { state: Box::new(self.state) };
-        // Who has gone meanwhile needs no answer.
+        // Ignore send errors: a waiter may have disconnected.
         self.waiting_for_end.iter().for_each(|peer| drop(peer.send(&end)));
         Ok(())
     }
 
-    /// One turn of the loop. Also taken within a restore's hooks, so that the shim answers while CRIU is held.
+    /// Runs one iteration of the event loop. Also called inside restore hooks, so the shim stays responsive
+    /// while CRIU waits.
     fn turn(&mut self) -> Result<(), ShimError> {
         let ready = self.wait().map_err(failed("wait for events"))?;
-        // Highest index first: handling one may remove it from its list.
+        // Handle the highest index first, because handling a connection may remove it from its list.
         for ready in ready.into_iter().rev() {
             self.handle(ready);
         }
         Ok(())
     }
 
-    /// Blocks until something is ready. Listed so that, from the end: output before the exit that ends it, and peers and
-    /// subscribers from the last to the first.
+    /// Blocks until an event source is ready. The caller handles the result in reverse: output before init's
+    /// exit, and peers and subscribers from last to first.
     fn wait(&self) -> io::Result<Vec<Ready>> {
         let mut sources = vec![(Ready::Connection, PollFd::new(&self.listener, PollFlags::IN))];
         let peers = self.peers.iter().enumerate();
         sources.extend(peers.map(|(i, peer)| (Ready::Peer(i), PollFd::new(peer, PollFlags::IN))));
-        // A subscriber says nothing more: anything from it is its end.
+        // Subscribers send nothing after subscribing, so a readable socket means a disconnect.
         let subscribers = self.subscribers.iter().enumerate();
         sources.extend(subscribers.map(|(i, s)| (Ready::SubscriberGone(i), PollFd::new(s, PollFlags::IN))));
         sources.push((Ready::SyncDue, PollFd::new(&self.sync, PollFlags::IN)));
         sources.push((Ready::LeaseEnd, PollFd::new(&self.lease, PollFlags::IN)));
         sources.extend(self.init.iter().map(|init| (Ready::InitExit, PollFd::new(init, PollFlags::IN))));
-        // Before the exit, of which it may know the reason.
+        // The pager is handled before init's exit, because it may report the cause of that exit.
         let pager = self.filling.descriptors();
         sources.extend(pager.map(|fd| (Ready::Pager, PollFd::from_borrowed_fd(fd, PollFlags::IN))));
         sources.extend(self.restoring.iter().map(|criu| (Ready::CriuEnd, PollFd::new(criu, PollFlags::IN))));
@@ -237,7 +239,7 @@ impl Shim {
             }
             Ready::SubscriberGone(index) => drop(self.subscribers.swap_remove(index)),
             Ready::Connection => self.on_connection(),
-            // Seen by the hook in which it was held.
+            // Handled by the restore hook that is waiting.
             Ready::CriuEnd => {}
         }
     }
@@ -246,7 +248,7 @@ impl Shim {
         match accept(&self.listener) {
             Ok(Some(peer)) if self.peers.len() < PEERS_MAX => self.peers.push(peer),
             Ok(_one_too_many_or_none) => {}
-            Err(cause) => complain("accept a connection", &cause),
+            Err(cause) => complain("failed to accept a connection", &cause),
         }
     }
 
@@ -254,52 +256,54 @@ impl Shim {
         if let Some(output) = &mut self.output
             && let Err(cause) = output.serve()
         {
-            complain("write the log", &cause);
+            complain("failed to write the log", &cause);
         }
     }
 
-    /// Writes the record. The container goes on if that fails: its agent can still ask.
+    /// Persists the container's state. A failure is only logged, since the agent can still query the shim.
     fn record(&mut self) {
         let final_record = self.state.phase == Phase::Exited;
         let dir = if final_record { &self.dir } else { &self.run_dir };
         if let Err(error) = write_state(dir, &self.state) {
-            complain("record the state", &error);
+            complain("failed to persist the state", &error);
         }
     }
 
-    /// Tells all subscribers. One that doesn't listen is cut off (and dropped when the loop finds it gone, by its place in
-    /// the list, which must not change before); it may come again and is told the state.
+    /// Sends an event to all subscribers. A subscriber that is not reading is disconnected and may
+    /// resubscribe to get the current state. The event loop removes it later, because list indices must stay
+    /// stable until then.
     fn tell(&mut self, event: &Event) {
         for subscriber in &self.subscribers {
             if subscriber.send(event).is_err() {
-                // It may have gone by itself, which comes to the same.
+                // The subscriber may have disconnected already.
                 let _gone = subscriber.shut_down();
             }
         }
     }
 }
 
-/// Takes the listening socket from standard input, and cuts what ties us to the agent: session, terminal signals.
+/// Takes the listening socket from stdin and detaches from the agent's session and terminal signals.
 fn detach() -> io::Result<OwnedFd> {
     let listener = take_stdin()?;
     nix::unistd::dup2_stdin(fs::File::open("/dev/null")?)?;
-    // Already a leader (started from a shell): then there is no tie.
+    // Fails if the shim is already a process group leader (started from a shell), which is harmless.
     let _leader = nix::unistd::setsid();
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
         survive_signal(signal);
     }
     nix::sys::prctl::set_name(c"dray-shim")?;
-    // A dying agent must not take its shims along.
+    // The shim must survive the agent's exit.
     nix::sys::prctl::set_pdeathsig(None)?;
     Ok(listener)
 }
 
-/// A pager keeps a descriptor for each process whose memory isn't all there. Containers have limits of their own.
+/// Raises the shim's soft `RLIMIT_NOFILE`, because the pager holds one descriptor per process with missing
+/// pages. Containers get their own limits.
 fn open_many_files() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     if let Err(errno) = raised {
-        complain("raise the limit of open files", &errno);
+        complain("failed to raise the open file limit", &errno);
     }
 }
 

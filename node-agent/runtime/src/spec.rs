@@ -1,4 +1,4 @@
-//! Builds an OCI runtime specification from an image's configuration and what the workload changes. Pure.
+//! Builds an OCI runtime spec from an image configuration and a workload's overrides.
 
 use crate::cgroup::{Limits, PIDS};
 use std::path::{Path, PathBuf};
@@ -13,54 +13,52 @@ use thiserror::Error;
 use crate::mounts::{NO_SYMLINKS, is_reserved};
 use crate::security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
 
-/// How many files a process may have open, if the workload doesn't say. A node whose own hard limit is lower gives
-/// that limit instead, also to a process that moves there.
+/// Default `RLIMIT_NOFILE`. A node with a lower hard limit applies that instead, including to processes
+/// migrated to it.
 const OPEN_FILES: u64 = 65_536;
 
-/// A specification with this annotation asks for an open standard input. The OCI has no field for that.
+/// Spec annotation that keeps the container's stdin open. The OCI spec has no field for this.
 pub(crate) const STDIN_ANNOTATION: &str = "dray.stdin";
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What a workload changes of its image's defaults. A field that is `None` or empty changes nothing.
+/// A workload's overrides of its image's defaults. Fields that are `None` or empty have no effect.
 #[derive(Debug, Clone, Default)]
 pub struct Overrides {
-    /// Replaces the image's entry point, and drops the image's arguments.
+    /// Replaces the image's entrypoint and discards the image's arguments.
     pub entrypoint: Option<Vec<String>>,
     /// Replaces the image's arguments.
     pub args: Option<Vec<String>>,
-    /// Variables (`NAME=value`) that are added to the image's, or replace those of the same name.
+    /// Environment variables (`NAME=value`) that extend or override the image's.
     pub env: Vec<String>,
-    /// Working directory.
     pub cwd: Option<PathBuf>,
-    /// Keeps standard input open for those who attach.
+    /// Keeps stdin open for attached clients.
     pub stdin: bool,
-    /// Gives the program a terminal.
+    /// Allocates a TTY for the container.
     pub terminal: bool,
-    /// The container's host name.
     pub hostname: Option<String>,
-    /// Mounts that are added to the default ones, or replace those with the same destination.
+    /// Additional mounts. A mount replaces the default mount with the same destination.
     pub mounts: Vec<Mount>,
-    /// Names of capabilities that are added to the default ones (`NET_ADMIN` or `CAP_NET_ADMIN`).
+    /// Capabilities to add to the defaults (`NET_ADMIN` or `CAP_NET_ADMIN`).
     pub add_capabilities: Vec<String>,
-    /// Names of capabilities that are taken from the default ones. `ALL` takes all of them.
+    /// Capabilities to drop from the defaults. `ALL` drops all of them.
     pub drop_capabilities: Vec<String>,
-    /// Limits of the whole container.
+    /// Cgroup limits for the whole container.
     pub limits: Limits,
-    /// Limits of each process (setrlimit(2)).
+    /// Per-process limits (setrlimit(2)).
     pub rlimits: Vec<PosixRlimit>,
-    /// Makes the root file system read-only.
     pub read_only_root: bool,
-    /// Leaves out the seccomp filter.
+    /// Disables the seccomp filter.
     pub unconfined: bool,
-    /// Lets programs gain privileges by set-user-id files.
+    /// Lets processes gain privileges through set-user-ID binaries.
     pub allow_new_privileges: bool,
-    /// How likely the kernel is to kill the container when the node runs out of memory: from -1000 (never) to 1000
-    /// (first).
+    /// OOM killer preference when the node runs out of memory, from -1000 (never killed) to 1000 (killed
+    /// first).
     pub oom_score_adj: Option<i32>,
 }
 
-/// A mount of a directory that belongs to this container alone. Files in it have the ids that the container sees.
+/// Builds an idmapped bind mount of a directory that only this container uses. Its files are stored with
+/// container-side IDs.
 #[must_use]
 pub fn bind_own(source: &Path, destination: &Path, read_only: bool) -> Mount {
     let mut mount = Mount::default();
@@ -72,9 +70,10 @@ pub fn bind_own(source: &Path, destination: &Path, read_only: bool) -> Mount {
     mount
 }
 
-/// A mount of a directory that others use, too. Nobody can lead it elsewhere with a symbolic link. If the container may write there, it
-/// sees the files' own ids, and its root is their root. Otherwise, and on network file systems, all belongs to nobody, and only what
-/// everybody may do is allowed: "read-only" means nothing for sockets, pipes and leases.
+/// Builds a bind mount of a host directory that others also use. The source path must not contain symlinks. A
+/// writable mount is idmapped, so the container sees the real owner IDs and its root acts as root on the
+/// files. Read-only mounts and network filesystems are not idmapped: files appear owned by `nobody` and only
+/// world permissions apply, because `ro` does not restrict sockets, FIFOs or file leases.
 #[must_use]
 pub fn bind_shared(source: &Path, destination: &Path, read_only: bool) -> Mount {
     let mut mount = bind_own(source, destination, read_only);
@@ -85,7 +84,7 @@ pub fn bind_shared(source: &Path, destination: &Path, read_only: bool) -> Mount 
     mount
 }
 
-/// A directory in memory that every user may write to. Without a size it may take half of the node's memory.
+/// Builds a world-writable tmpfs mount. Without a size, it may use up to half of the node's memory.
 #[must_use]
 pub fn scratch_tmpfs(destination: &Path, size_bytes: Option<u64>) -> Mount {
     let options = ["nosuid", "nodev", "mode=1777"].map(str::to_owned).into_iter();
@@ -96,7 +95,7 @@ pub fn scratch_tmpfs(destination: &Path, size_bytes: Option<u64>) -> Mount {
     mount
 }
 
-/// `/dev/shm` with another size than the usual 64 MiB.
+/// Builds a `/dev/shm` mount with a size other than the default 64 MiB.
 #[must_use]
 pub fn shared_memory(size_bytes: u64) -> Mount {
     let mut mount = scratch_tmpfs(Path::new("/dev/shm"), Some(size_bytes));
@@ -104,32 +103,31 @@ pub fn shared_memory(size_bytes: u64) -> Mount {
     mount
 }
 
-/// Whether a directory is on a file system that can't map ids: NFS, SMB, Ceph, 9p or FUSE.
+/// Whether `path` is on a filesystem without idmapped mount support: NFS, SMB, Ceph, 9p or FUSE.
 fn is_remote(path: &Path) -> bool {
     const REMOTE: [i64; 7] =
         [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0102_1997, 0x6573_5546];
     rustix::fs::statfs(path).is_ok_and(|found| REMOTE.contains(&found.f_type))
 }
 
-/// Why no specification can be made of a workload.
+/// An invalid workload setting that prevents building an OCI spec.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SpecError {
-    /// No capability has this name.
     #[error("unknown capability {0:?}")]
     Capability(String),
     /// An environment variable has no name.
-    #[error("environment variable {0:?} has no `NAME=` in front")]
+    #[error("invalid environment variable {0:?}: must have the form NAME=value")]
     Environment(String),
-    /// A mount would cover what the runtime provides.
-    #[error("a mount leads to {0}, where nothing may be mounted")]
+    /// A mount would cover a path that the runtime provides.
+    #[error("cannot mount on reserved path {0}")]
     Reserved(PathBuf),
 }
 
-/// Builds the specification for an image and what a workload changes of it. The image's user isn't part of the
-/// specification, but of [`crate::Bundle::user`].
+/// Builds the OCI spec for an image with a workload's overrides. The image's user is not part of the spec and
+/// goes in [`crate::Bundle::user`].
 ///
 /// # Errors
-/// When `overrides` name a capability that doesn't exist, a variable without a name, or a reserved mount point.
+/// Fails if `overrides` contain an unknown capability, a variable without a name, or a reserved mount point.
 pub fn build_spec(image: &ImageConfiguration, overrides: &Overrides) -> Result<Spec, SpecError> {
     if let Some(path) = overrides.mounts.iter().map(Mount::destination).find(|path| is_reserved(path)) {
         return Err(SpecError::Reserved(path.clone()));
@@ -164,7 +162,8 @@ fn process(image: &ImageConfiguration, overrides: &Overrides) -> Result<Process,
     Ok(process)
 }
 
-/// As Docker combines them: a new entry point drops the image's arguments, new arguments keep the entry point.
+/// Combines entrypoint and arguments as Docker does: overriding the entrypoint discards the image's
+/// arguments, while overriding the arguments keeps the entrypoint.
 fn args(entrypoint: Option<&[String]>, cmd: Option<&[String]>, overrides: &Overrides) -> Vec<String> {
     let own_args = overrides.args.as_deref();
     let (head, tail) = match &overrides.entrypoint {
@@ -192,7 +191,7 @@ fn mounts(own: &[Mount]) -> Vec<Mount> {
     mounts.retain(|mount| !own.iter().any(|other| other.destination() == mount.destination()));
     let defaults = mounts.len();
     mounts.extend_from_slice(own);
-    // A mount would hide those that were made below it before.
+    // Mount parents first, since a mount hides earlier mounts beneath it.
     mounts[defaults..].sort_by_key(|mount| mount.destination().components().count());
     mounts
 }
@@ -226,13 +225,13 @@ fn resources(limits: &Limits) -> LinuxResources {
 }
 
 fn rlimits(own: &[PosixRlimit]) -> Vec<PosixRlimit> {
-    // A program that wants a core dump may raise its limit.
+    // Core dumps are off by default, but a process may raise its soft limit.
     let defaults = [open_files(OPEN_FILES), rlimit(PosixRlimitType::RlimitCore, 0, libc::RLIM_INFINITY)];
     let missing = defaults.into_iter().filter(|default| own.iter().all(|limit| limit.typ() != default.typ()));
     own.iter().copied().chain(missing).collect()
 }
 
-/// The limit of open files, soft and hard.
+/// Builds an `RLIMIT_NOFILE` with equal soft and hard limits.
 #[must_use]
 pub fn open_files(count: u64) -> PosixRlimit {
     rlimit(PosixRlimitType::RlimitNofile, count, count)
@@ -259,7 +258,7 @@ fn capabilities(overrides: &Overrides) -> Result<LinuxCapabilities, SpecError> {
     sets.set_bounding(Some(set.clone()));
     sets.set_effective(Some(set.clone()));
     sets.set_permitted(Some(set));
-    // Nothing is inherited across an exec by another user than root.
+    // Non-root users inherit no capabilities across exec.
     sets.set_inheritable(None);
     sets.set_ambient(None);
     Ok(sets)

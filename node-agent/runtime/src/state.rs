@@ -1,8 +1,8 @@
-//! The shim's record of its container (`state.json`), which outlives every process.
+//! The container state that the shim persists in `state.json`.
 //!
-//! Written by the shim alone, each time as a whole. As long as the container lives, the record is in the run directory:
-//! it means nothing after a reboot. The final one, with the exit, is in the instance's directory, and synced: a batch
-//! task that has finished must not run again after a power loss.
+//! Only the shim writes the file, always replacing it atomically. While the container is alive, the file is
+//! in the run directory, since it is meaningless after a reboot. The final state, with the exit status, is
+//! synced to the instance directory, so that a finished batch task does not run again after a power loss.
 //!
 //! ```text
 //! Empty --create--> Created --start--> Running --> Exited
@@ -22,131 +22,128 @@ use thiserror::Error;
 use crate::id::InstanceId;
 use dray_linux::file::replace_file;
 
-/// The name of the file with a container's record.
+/// The file name of a container's persisted state.
 pub const STATE_FILE: &str = "state.json";
 
-/// Where a container is in its life.
+/// The lifecycle phase of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
-    /// The shim runs, and nothing of the container exists.
+    /// The shim is running but has not created the container yet.
     Empty,
-    /// The container's init waits at the gate; its namespaces exist.
+    /// The namespaces exist and init is waiting for the start request.
     Created,
-    /// The container's program runs.
+    /// The container's command is running.
     Running,
-    /// Cgroup, mounts and CRIU wait for a checkpoint.
+    /// The cgroup, mounts and CRIU are ready and waiting for checkpoint data.
     Prepared,
-    /// CRIU restores the container, or waits in a hook.
+    /// CRIU is restoring the container or waiting at a hook.
     Restoring,
-    /// The container has ended, see [`State::exit`].
+    /// The container has exited. See [`State::exit`].
     Exited,
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// The exit code, or 128 + the number of the signal that killed init, as a shell says it. 126 or 127 when the
-    /// program couldn't be executed.
+    /// The exit code, or 128 + the signal number if init was killed, as in a shell. 126 or 127 if the command
+    /// could not be executed.
     pub code: i32,
     /// The signal that killed init.
     pub signal: Option<i32>,
-    /// The kernel killed a process of the container because its memory limit was reached.
+    /// Whether the OOM killer killed a process in the container.
     pub oom: bool,
-    /// Whether that was because the node ran out of memory, and not for the container's own limit.
+    /// Whether the OOM kill was caused by the node running out of memory rather than by the container's own
+    /// limit.
     #[serde(default)]
     pub node_oom: bool,
-    /// When the container ended, in milliseconds since 1970.
+    /// When the container exited, in milliseconds since the Unix epoch.
     pub finished_at_ms: u64,
-    /// Why the container never ran, or couldn't run on. For people.
+    /// A human-readable reason why the container failed to start or had to be killed.
     pub error: Option<String>,
 }
 
-/// Names one process, also after another has got its pid.
+/// Identifies a process by PID and start time, which is safe against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// The pid in the node's pid namespace.
+    /// The PID in the host's PID namespace.
     pub pid: i32,
     /// Start time in clock ticks since boot (`/proc/<pid>/stat`, field 22).
     pub start_ticks: u64,
 }
 
-/// A mount that was made outside of the container.
+/// A mount created outside the container, which CRIU treats as external.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct External {
-    /// Where the container sees it.
+    /// The mount point inside the container.
     pub path: PathBuf,
-    /// What is mounted.
     pub backing: Backing,
-    /// Where the mount is in the shim's mount namespace, as long as a restore hasn't begun. Look below
-    /// `/proc/<shim>/root`.
+    /// The mount's staging path in the shim's mount namespace, valid until the restore starts. Access it
+    /// through `/proc/<shim>/root`.
     pub staged: Option<PathBuf>,
 }
 
-/// A point of a restore at which CRIU waits for the agent's answer.
+/// A point during a restore at which CRIU waits for the agent's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Hook {
-    /// Init exists in its namespaces and cgroup, and no other process does. The agent now connects its network
-    /// namespace.
+    /// Only init exists, in its namespaces and cgroup. The agent now connects the network namespace.
     SetupNamespaces,
-    /// All processes are restored, verified and frozen, and none has run. It is the last moment to refuse. CRIU calls this
-    /// point `post-resume`.
+    /// All processes are restored, verified and frozen, and none has run. This is the last chance to abort.
+    /// CRIU calls this hook `post-resume`.
     PostRestore,
 }
 
-/// What an external mount shows.
+/// What backs an external mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Backing {
-    /// A tmpfs. When the container moves, the agent carries its content.
+    /// A tmpfs, whose contents the agent transfers in a migration.
     Tmpfs,
-    /// The tmpfs of device nodes. When the container moves, only the links in it are carried.
+    /// The `/dev` tmpfs. Only its symlinks are transferred in a migration.
     Devices,
-    /// A file or directory of the node.
+    /// A bind mount of a host file or directory.
     Bind,
-    /// `/dev/null`, which hides a file.
+    /// `/dev/null`, masking a file.
     NullFile,
-    /// An empty directory, which hides another.
+    /// An empty directory, masking a directory.
     EmptyDir,
 }
 
-/// The contents of `state.json`, and the answer to `status`.
+/// A container's state, as stored in `state.json` and returned by the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// The container's id.
     pub instance: InstanceId,
-    /// The container's shim.
     pub shim: ProcessId,
-    /// Where the container is in its life.
     pub phase: Phase,
-    /// The container's first process. Known from [`Phase::Created`] on, in a restore from the first hook on.
+    /// The container's init process. Set from [`Phase::Created`] onward, or from the first hook of a restore.
     pub init: Option<ProcessId>,
-    /// The inodes of the pipes behind standard input, output and error. `None` where there is no pipe.
+    /// The inodes of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
     pub stdio: [Option<u64>; 3],
-    /// The mounts that were made outside of the container. CRIU must be told of them.
+    /// The mounts created outside the container, which must be declared to CRIU as external.
     pub externals: Vec<External>,
-    /// Whether the container is frozen because its lease has run out.
+    /// Whether the container is frozen because its lease has expired.
     pub fenced: bool,
-    /// Whether the agent has frozen the container, or may do so ([`crate::Container::hold`]). The shim then thaws
-    /// nothing.
+    /// Whether the agent controls the freezer ([`crate::Container::hold`]). While set, the shim never thaws
+    /// the container.
     pub paused: bool,
-    /// The hook in which CRIU waits for the agent's answer.
+    /// The hook at which CRIU is waiting for the agent's reply.
     pub held: Option<Hook>,
-    /// Whether a restored container still lacks some of its memory. It may run, but not be moved again.
+    /// Whether a restored container is still loading memory pages. It may run meanwhile, but cannot be
+    /// migrated again.
     pub filling: bool,
     /// How long it took to freeze and verify a restored container, in microseconds.
     pub verified_us: u64,
-    /// When the shim began to make the container, in milliseconds since 1970.
+    /// When the shim started creating the container, in milliseconds since the Unix epoch.
     pub created_at_ms: Option<u64>,
-    /// When the container's program began to run on this node, in milliseconds since 1970.
+    /// When the container started running on this node, in milliseconds since the Unix epoch.
     pub started_at_ms: Option<u64>,
-    /// How the container ended.
+    /// The exit status, once the container has exited.
     pub exit: Option<Exit>,
 }
 
 impl State {
-    /// The record of a shim that has just started.
+    /// Creates the initial state of a new shim.
     #[must_use]
     pub fn new(instance: InstanceId, shim: ProcessId) -> Self {
         Self {
@@ -168,40 +165,32 @@ impl State {
     }
 }
 
-/// Why a container's record couldn't be read or written.
+/// An error from reading or writing a container's persisted state.
 #[derive(Debug, Error)]
 pub enum StateError {
-    /// The file couldn't be read.
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Read {
-        /// The record.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// The file isn't a record.
-    #[error("{path} is no container state")]
+    #[error("failed to parse container state {path}")]
     Parse {
-        /// The record.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: serde_json::Error,
     },
-    /// The file couldn't be replaced or synced.
-    #[error("write {path}")]
+    /// Replacing or syncing the file failed.
+    #[error("failed to write {path}")]
     Write {
-        /// The record.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
 }
 
-/// Reads an instance's record. The final one counts before the one of a container that lives. `None` if there is no
-/// record.
+/// Reads an instance's persisted state, preferring the final state over the one in the run directory. `None`
+/// if neither exists.
 pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<State>, StateError> {
     for path in [instance_dir, run_dir].map(|dir| dir.join(STATE_FILE)) {
         match fs::read(&path) {
@@ -216,15 +205,15 @@ pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<S
     Ok(None)
 }
 
-/// Replaces the record in `dir`.
+/// Atomically replaces the state file in `dir`.
 pub(crate) fn write_state(dir: &Path, state: &State) -> Result<(), StateError> {
     let bytes =
-        serde_json::to_vec(state).unwrap_or_else(|cause| unreachable!("a state is plain data: {cause}"));
+        serde_json::to_vec(state).unwrap_or_else(|cause| unreachable!("state is always serializable: {cause}"));
     let path = dir.join(STATE_FILE);
     replace_file(&path, &bytes).map_err(|cause| StateError::Write { path, cause })
 }
 
-/// Writes the record in `dir` to the disk, so that it survives a power loss.
+/// Syncs the state file in `dir` to disk, so that it survives a power loss.
 pub(crate) fn sync_state(dir: &Path) -> Result<(), StateError> {
     let path = dir.join(STATE_FILE);
     let sync = || {
@@ -234,7 +223,7 @@ pub(crate) fn sync_state(dir: &Path) -> Result<(), StateError> {
     sync().map_err(|cause| StateError::Write { path: path.clone(), cause })
 }
 
-/// Exit code and signal, as a shell would say it.
+/// Converts a wait status to (exit code, signal), with the shell's 128 + signal convention.
 pub(crate) fn exit_of(status: &WaitIdStatus) -> (i32, Option<i32>) {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => (code, None),

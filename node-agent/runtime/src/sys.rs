@@ -1,4 +1,4 @@
-//! Every system call that no safe wrapper offers. Nothing else in this crate is unsafe.
+//! Syscalls that have no safe wrapper. This is the only unsafe code in the crate.
 #![expect(
     unsafe_code,
     reason = "clone3, fork and mount_setattr have no safe wrapper; this file is the one place"
@@ -12,21 +12,20 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use rustix::net::{AddressFamily, SocketType};
 use seccompiler::BpfProgramRef;
 
-/// What [`clone3`] should make.
+/// Options for [`clone3`].
 #[derive(Debug, Default)]
 pub(crate) struct CloneOptions<'a> {
     /// `CLONE_NEW*` flags, and `CLONE_PARENT`.
     pub namespaces: u64,
-    /// A v2 cgroup directory the child is born into.
+    /// A cgroup v2 directory to create the child in (`CLONE_INTO_CGROUP`).
     pub cgroup: Option<BorrowedFd<'a>>,
 }
 
-/// Which side of a [`clone3`] we are on.
+/// The result of [`clone3`] in each of the two processes.
 #[derive(Debug)]
 pub(crate) enum Forked {
-    /// The new process.
     Child,
-    /// The old one: the child's pid, and a pidfd for it.
+    /// Returned in the parent, with the child's PID and pidfd.
     Parent(i32, OwnedFd),
 }
 
@@ -49,14 +48,14 @@ struct CloneArgs {
 
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
-/// Forks with new namespaces. The caller must be single-threaded, as shim and exec processes are.
+/// Forks into new namespaces. The caller must be single-threaded, like the shim and the exec helper.
 pub(crate) fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
     let mut pidfd: RawFd = -1;
     let into = options.cgroup.map_or(0, |_| CLONE_INTO_CGROUP);
     let args = CloneArgs {
         flags: options.namespaces | into | widen(libc::CLONE_PIDFD),
         pidfd: (&raw mut pidfd) as u64,
-        // A sibling inherits the signal, and may not name one.
+        // With CLONE_PARENT the exit signal is inherited and must not be set.
         exit_signal: if options.namespaces & widen(libc::CLONE_PARENT) == 0 {
             widen(libc::SIGCHLD)
         } else {
@@ -65,9 +64,9 @@ pub(crate) fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
         cgroup: options.cgroup.map_or(0, |fd| widen(fd.as_raw_fd())),
         ..CloneArgs::default()
     };
-    // SAFETY: `args` is a live clone_args of the size we name, `pidfd` a live i32. No stack and no CLONE_VM: the child
-    // gets a copy of this memory, as after fork. The process has one thread (dispatch runs before any other is made),
-    // so the copy holds no lock of a thread that isn't there.
+    // SAFETY: `args` is a live clone_args of the given size, and `pidfd` is a live i32. With no stack and no
+    // CLONE_VM, the child gets a copy of this memory, as after fork. The process is single-threaded
+    // (`dispatch` runs before any thread is spawned), so the copy contains no lock held by a missing thread.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<CloneArgs>()) };
     match i32::try_from(pid) {
         Ok(0) => Ok(Forked::Child),
@@ -81,14 +80,14 @@ fn widen(value: i32) -> u64 {
     u64::from(value.cast_unsigned())
 }
 
-/// Ends this process at once: no destructors, no buffered output, for the child side of a fork.
+/// Exits immediately, without running destructors or flushing buffers. For use in a forked child.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit never returns and touches no memory of ours.
     unsafe { libc::_exit(code) }
 }
 
-/// Closes every file descriptor but standard input, output, error and `kept`. It is for a forked child that is about to
-/// enter a container, where a path such as `/proc/self/fd/5` leads to whatever is open.
+/// Closes all file descriptors except stdio and `kept`. For a forked child about to enter a container, where
+/// a path such as `/proc/self/fd/5` would expose any open descriptor.
 ///
 /// Afterwards the child must not use or drop any other descriptor, and must end with an exec or [`exit_now`].
 pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
@@ -97,8 +96,8 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut first = 3;
     for next in kept.into_iter().chain([u32::MAX]) {
         if first < next {
-            // SAFETY: close_range takes three integers. What it closes belongs to values that this process, a fork, has
-            // copies of; the caller promises neither to use nor to drop them.
+            // SAFETY: close_range takes three integers. The closed descriptors are owned by values copied in
+            // the fork, which the caller promises neither to use nor to drop.
             let rc = unsafe { libc::syscall(libc::SYS_close_range, first, next - 1, 0) };
             if rc != 0 {
                 return Err(io::Error::last_os_error());
@@ -109,7 +108,7 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets every signal's action to the default, ignored ones included (they would survive an exec).
+/// Resets all signal actions to their defaults, including ignored signals, which would survive an exec.
 pub(crate) fn default_signal_actions() {
     for number in 1..=libc::SIGRTMAX() {
         // SAFETY: signal(2) with SIG_DFL installs no handler of ours. It fails for SIGKILL and SIGSTOP, which can't be
@@ -118,8 +117,8 @@ pub(crate) fn default_signal_actions() {
     }
 }
 
-/// Lets a signal pass without effect on this process. Not by ignoring it, which our children would inherit: CRIU waits
-/// for ever for a helper that it has sent a SIGTERM.
+/// Installs a no-op handler for a signal. `SIG_IGN` would be inherited by children, and CRIU would then wait
+/// forever for a helper that it has sent SIGTERM.
 pub(crate) fn survive_signal(number: i32) {
     extern "C" fn nothing(_number: libc::c_int) {}
     let nothing: extern "C" fn(libc::c_int) = nothing;
@@ -141,12 +140,12 @@ pub(crate) struct MountAttr {
     pub userns_fd: u64,
 }
 
-/// How far a change of a mount goes.
+/// Whether a mount attribute change is recursive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// This mount.
+    /// Only the given mount.
     One,
-    /// It and all mounts below it.
+    /// The mount and all its submounts.
     Tree,
 }
 
@@ -171,8 +170,8 @@ pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: Depth
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Installs a seccomp filter for this thread. Unlike the compiler crate's own function this leaves no-new-privileges
-/// alone.
+/// Installs a seccomp filter for this thread. Unlike `seccompiler`'s own function, this does not set
+/// no-new-privileges.
 pub(crate) fn install_seccomp_filter(program: BpfProgramRef<'_>) -> io::Result<()> {
     let len = u16::try_from(program.len()).map_err(|_too_long| io::ErrorKind::InvalidInput)?;
     // Both types are the kernel's `struct sock_filter`.
@@ -185,25 +184,25 @@ pub(crate) fn install_seccomp_filter(program: BpfProgramRef<'_>) -> io::Result<(
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Lets all threads share two heaps. By default there may be eight for each processor (mallopt(3)), each with unused
-/// memory of its own. Call this before the first thread is started.
+/// Limits glibc malloc to two arenas. The default is up to eight per CPU (mallopt(3)), each retaining unused
+/// memory. Call this before spawning threads.
 pub fn share_heaps() {
-    // SAFETY: mallopt takes integers; it concerns only heaps that are made later.
+    // SAFETY: mallopt takes integers and affects only arenas created later.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 2) };
 }
 
-/// Gives unused memory of the heap back to the kernel.
+/// Returns unused heap memory to the kernel.
 pub fn trim_heap() {
     // SAFETY: malloc_trim takes an integer and keeps every live allocation where it is.
     unsafe { libc::malloc_trim(0) };
 }
 
-/// Takes over a file descriptor that this process inherited by its number (standard input of a re-exec).
+/// Duplicates stdin into an owned descriptor. Re-execed processes receive their control socket as stdin.
 pub(crate) fn take_stdin() -> io::Result<OwnedFd> {
     rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3).map_err(io::Error::from)
 }
 
-/// Sends any signal, real-time ones too, to the process behind a pidfd.
+/// Sends a signal to the process referenced by a pidfd. Supports real-time signals.
 pub(crate) fn send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     let no_info = std::ptr::null::<libc::siginfo_t>();
     // SAFETY: a null siginfo makes the kernel fill in one as kill(2) does; the other arguments are integers.
@@ -211,24 +210,24 @@ pub(crate) fn send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> 
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Makes a system call with one number, and returns only how it went.
+/// Invokes syscall `call` with the first argument `first`, and returns only success or the errno.
 #[cfg(test)]
 pub(crate) fn try_call(call: libc::c_long, first: u64) -> io::Result<()> {
-    // SAFETY: tests use it for calls that take numbers, and null pointers where they take one.
+    // SAFETY: tests use this only for syscalls whose arguments are integers or null pointers.
     let rc = unsafe { libc::syscall(call, first, 1, 0, std::ptr::null::<u8>()) };
     if rc >= 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Owns a file descriptor that a system call has just returned as a number.
+/// Takes ownership of a raw descriptor that a syscall has just returned.
 pub(crate) fn own(fd: RawFd) -> OwnedFd {
-    // SAFETY: callers pass a descriptor that the kernel has just made for them and that they hand over here.
+    // SAFETY: callers pass a descriptor that the kernel just created for them, and give up its ownership.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-/// Brings a link of this process's network up or down (netdevice(7)).
+/// Sets a network interface in this process's network namespace up or down (netdevice(7)).
 pub(crate) fn set_link(name: &str, up: bool) -> io::Result<()> {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
-    // SAFETY: the structure is plain numbers, and a union of such.
+    // SAFETY: `ifreq` contains only integers and a union of plain data, so all zeros is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     if name.len() >= request.ifr_name.len() {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -237,13 +236,13 @@ pub(crate) fn set_link(name: &str, up: bool) -> io::Result<()> {
         *to = byte.cast_signed();
     }
     let call = |what, request: &mut libc::ifreq| {
-        // SAFETY: the request is what both calls take, and outlives them.
+        // SAFETY: both ioctls take an `ifreq`, and `request` outlives the call.
         let done = unsafe { libc::ioctl(socket.as_raw_fd(), what, &raw mut *request) };
         if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     };
     call(libc::SIOCGIFFLAGS, &mut request)?;
     let flag = libc::c_short::try_from(libc::IFF_UP).map_err(io::Error::other)?;
-    // SAFETY: the call before has written the flags.
+    // SAFETY: SIOCGIFFLAGS has just initialized the union's flags field.
     unsafe {
         let flags = &mut request.ifr_ifru.ifru_flags;
         *flags = if up { *flags | flag } else { *flags & !flag };

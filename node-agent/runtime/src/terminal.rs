@@ -1,4 +1,4 @@
-//! Terminals for a container's first process, and for commands that are run in a container.
+//! PTY allocation for a container's init process and for exec commands.
 
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -8,16 +8,17 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, major, minor, openat};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-/// A terminal of the container's own devpts, so that its name means something inside: master and slave.
+/// Opens a PTY pair (master, slave) on the container's own devpts, so that its name is valid inside the
+/// container.
 pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let master = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
-    // The container's root may have put something else there.
+    // The container's root user may have replaced the node.
     let stat = fstat(&master)?;
     let is_ptmx = FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice
         && (major(stat.st_rdev), minor(stat.st_rdev)) == (5, 2);
     if !is_ptmx {
-        return Err(io::Error::other("/dev/pts/ptmx is no terminal multiplexer"));
+        return Err(io::Error::other("/dev/pts/ptmx is not the PTY multiplexer device"));
     }
     rustix::io::ioctl_fionbio(&master, false)?;
     unlockpt(&master)?;

@@ -1,4 +1,4 @@
-//! What a container may not do.
+//! Tests of container isolation: capabilities, seccomp, mounts, devices and limits.
 
 mod node;
 
@@ -47,7 +47,7 @@ fn capabilities_can_be_added_and_dropped() {
 #[test]
 fn forbidden_calls_are_refused() {
     let node = Node::new();
-    // With every capability of its user namespace only the filter stands against these.
+    // The container has the required capabilities, so only seccomp can block these syscalls.
     let overrides = |unconfined| Overrides {
         add_capabilities: vec!["SYS_ADMIN".into(), "SYS_TIME".into()],
         unconfined,
@@ -62,7 +62,7 @@ fn forbidden_calls_are_refused() {
         ["mount: permission denied (are you root?)", "unshare: unshare(0x20000): Operation not permitted",]
     );
     let (_, log) = node.run(&node.bundle("free@1", &overrides(true)));
-    assert_eq!(log, ["mounted", "unshared"], "without the filter they work: the test can fail");
+    assert_eq!(log, ["mounted", "unshared"], "the syscalls must succeed without seccomp");
 }
 
 #[test]
@@ -80,8 +80,8 @@ fn the_kernels_files_are_hidden_or_read_only() {
         "mkdir: can't create directory '/sys/x': Read-only file system",
     ];
     assert_eq!(log[..5], expected);
-    assert!(log[5].ends_with("pids.max: Read-only file system"), "its own limit: {}", log[5]);
-    assert_eq!(log.len(), 6, "one limit, its own: {log:?}");
+    assert!(log[5].ends_with("pids.max: Read-only file system"), "pids.max must be read-only: {}", log[5]);
+    assert_eq!(log.len(), 6, "only the container's own cgroup may be visible: {log:?}");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn bind_mounts_are_mapped_and_can_be_read_only() {
     assert_eq!(log[..2], ["hello", "sh: can't create /ro/file: Read-only file system"]);
     assert!(log[2].contains(" 0        0 "), "mapped to the container's root: {}", log[2]);
     let new = std::fs::metadata(data.join("new")).expect("written through");
-    assert_eq!(std::os::unix::fs::MetadataExt::uid(&new), 0, "and back");
+    assert_eq!(std::os::unix::fs::MetadataExt::uid(&new), 0, "new files must be mapped back to host root");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_hostile_image_leads_nowhere() {
         assert_eq!(
             std::fs::read_dir(outside).map_or(0, Iterator::count),
             0,
-            "{name}: something was made outside"
+            "{name}: a file was created outside the root"
         );
     };
     let link = |from: &'static str, to: &'static str| {
@@ -150,7 +150,7 @@ fn a_hostile_image_leads_nowhere() {
     };
     let refused = |path: &str| {
         format!(
-            "{path} in the image is, or leads through, a symbolic link: nothing can safely be mounted there"
+            "cannot safely mount on {path}: the path is or traverses a symbolic link in the image"
         )
     };
     check("proc@1", &link("proc", "/etc"), Some(&refused("/proc")));
@@ -159,8 +159,8 @@ fn a_hostile_image_leads_nowhere() {
     check("plain@1", &link("srv", "../outside"), None);
 }
 
-/// The shim and the exec helper have directories of the node open. A process that has not yet become the container's program
-/// must not lead there.
+/// The shim and the exec helper hold host directories open. A working directory under `/proc/self/fd` must
+/// not reach them before the exec.
 #[test]
 fn no_working_directory_leads_to_the_node() {
     let node = Node::new();
@@ -218,11 +218,11 @@ fn its_files_on_the_node_belong_to_nobody_else() {
     let node = Node::new();
     let bundle = node.script("owner@1", "echo x > /file; while :; do sleep 1; done");
     let container = node.start(&bundle);
-    let init = container.init().expect("ask").expect("runs").pid();
-    node::eventually("it has written", || PathBuf::from(format!("/proc/{init}/root/file")).exists());
+    let init = container.init().expect("query the shim").expect("runs").pid();
+    node::eventually("the file is written", || PathBuf::from(format!("/proc/{init}/root/file")).exists());
     let owner = |path: String| std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("there"));
-    assert_eq!(owner(format!("/proc/{init}/root/file")), BASE, "as the node sees the container");
-    assert_eq!(owner(format!("/proc/{init}")), BASE, "the process itself");
+    assert_eq!(owner(format!("/proc/{init}/root/file")), BASE, "host owner of the container's file");
+    assert_eq!(owner(format!("/proc/{init}")), BASE, "host owner of the container's process");
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn no_mount_covers_the_kernels_files() {
         assert!(build_spec(&Default::default(), &at(target)).is_err(), "{target}");
         symlink(target, node.image().join(number.to_string())).expect("link");
         let created = node.runtime.create(&node.bundle(&format!("m{number}@1"), &at(&format!("/{number}"))));
-        assert!(format!("{created:?}").contains("nothing can safely be mounted"), "{target}: {created:?}");
+        assert!(format!("{created:?}").contains("cannot safely mount"), "{target}: {created:?}");
     }
 }
 
@@ -242,7 +242,7 @@ fn a_device_that_has_got_in_can_not_be_opened() {
     let node = Node::new();
     let mut bundle =
         node.script("stray@1", "exec 2>&1; for d in zero ptmx char block; do true </dev/$d; done");
-    // No driver has these numbers, so the error is another one if the cgroup lets the call pass.
+    // No driver uses these device numbers, so an open that the cgroup allows fails with a different error.
     let devices = serde_json::json!([
         {"path": "/dev/char", "type": "c", "major": 1, "minor": 200},
         {"path": "/dev/block", "type": "b", "major": 136, "minor": 200},
@@ -256,7 +256,7 @@ fn a_device_that_has_got_in_can_not_be_opened() {
     let refused =
         ["char", "block"].map(|name| format!("sh: can't open /dev/{name}: Operation not permitted"));
     assert_eq!(node.run(&bundle).1, refused);
-    node.cgroups.cgroup().confine_devices().expect("the next agent does it again");
+    node.cgroups.cgroup().confine_devices().expect("confining devices is idempotent");
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn containers_without_limits_have_those_of_the_node() {
     node.cgroups.cgroup().limit_together(32 << 20, 8).expect("limit");
     let (_, log) = node.run(&node.script("forks@1", "for n in 1 2 3 4 5 6 7 8 9; do sleep 99 & done"));
     assert!(log.concat().contains("can't fork"), "{log:?}");
-    // With swap, memory beyond the limit goes there.
+    // With swap, memory above the limit is swapped out instead of causing an OOM kill.
     let has_swap = std::fs::read_to_string("/proc/swaps").is_ok_and(|list| list.lines().count() > 1);
     let (exit, _) = node.run(&node.script("grows@1", "dd if=/dev/zero of=/dev/null bs=64M count=1"));
     assert!(exit.oom || has_swap, "{exit:?}");

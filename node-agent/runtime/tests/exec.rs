@@ -1,4 +1,4 @@
-//! Commands run inside of a running container.
+//! Tests of exec in a running container.
 
 mod node;
 
@@ -15,7 +15,7 @@ fn request(script: &str) -> ExecRequest {
     ExecRequest { args: vec!["sh".into(), "-c".into(), script.into()], ..ExecRequest::default() }
 }
 
-/// Feeds `input`, and returns how it ended with what it wrote to both outputs.
+/// Runs a command with `input` on stdin, and returns its exit status, stdout and stderr.
 fn run(node: &Node, container: &Container, request: &ExecRequest, input: &str) -> (ExecExit, String, String) {
     let mut exec = container.exec(&node.runtime, request).expect("exec");
     let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else { panic!("no pipes") };
@@ -53,7 +53,7 @@ fn a_command_sees_what_the_container_sees() {
             "0",
         ]
     );
-    let init = container.init().expect("ask").expect("runs").pid();
+    let init = container.init().expect("query the shim").expect("runs").pid();
     assert!(bundle.cgroup.pids().expect("pids").contains(&init));
 }
 
@@ -65,10 +65,10 @@ fn a_command_counts_against_the_containers_limits() {
     let exec = container.exec(&node.runtime, &request("while :; do sleep 1; done")).expect("exec");
     eventually("four processes", || bundle.cgroup.pids().expect("pids").len() == 4);
     drop(exec);
-    eventually("a dropped command is killed, with what it has started", || {
+    eventually("the dropped command and its children are killed", || {
         bundle.cgroup.pids().expect("pids").len() <= 2
     });
-    assert!(container.init().expect("ask").is_some(), "the container itself is not");
+    assert!(container.init().expect("query the shim").is_some(), "the container must keep running");
 }
 
 #[test]
@@ -76,10 +76,10 @@ fn a_container_can_not_hold_up_whoever_runs_a_command_in_it() {
     let node = Node::new();
     let bundle = node.script("stops@1", "while :; do kill -STOP -1; done");
     let container = node.start(&bundle);
-    // It may have begun before it was stopped.
+    // The exec may succeed if the command starts before the container stops it.
     let begun = container.exec(&node.runtime, &request("sleep 1000"));
     drop(begun);
-    eventually("nothing is left of it", || bundle.cgroup.pids().expect("pids").len() == 1);
+    eventually("the command is gone", || bundle.cgroup.pids().expect("pids").len() == 1);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn what_can_not_be_run_is_said_clearly() {
         Err(ExecError::Refused(refusal)) => refusal.to_string(),
         other => panic!("{other:?}"),
     };
-    assert_eq!(refused(&request("true")), "exec is not possible: the container isn't running");
+    assert_eq!(refused(&request("true")), "cannot exec: the container is not running");
     container.start().expect("start");
     let missing = ExecRequest { args: vec!["foo".into()], ..ExecRequest::default() };
     assert!(matches!(
@@ -130,13 +130,14 @@ fn what_can_not_be_run_is_said_clearly() {
         Err(ExecError::Refused(Refusal::Program { code: 127, .. }))
     ));
     container.pause().expect("pause");
-    assert_eq!(refused(&request("true")), "exec is not possible: the container is frozen");
+    assert_eq!(refused(&request("true")), "cannot exec: the container is frozen");
     container.resume().expect("resume");
     let nul = ExecRequest { args: vec!["cat".into(), "\0".into()], ..ExecRequest::default() };
     assert_eq!(refused(&nul), "argument 1 contains a NUL byte");
 }
 
-/// The exec helper has directories of the node open. A running container can replace any directory of its own by a link.
+/// The exec helper holds host directories open, and a running container can replace any of its directories
+/// with a symlink.
 #[test]
 fn a_command_can_not_be_led_to_the_node() {
     let node = Node::new();
@@ -145,7 +146,8 @@ fn a_command_can_not_be_led_to_the_node() {
     for number in 3..40 {
         let there = format!("/open/{number}");
         let inside = ExecRequest { cwd: Some(there.clone().into()), ..request("pwd") };
-        // Every cgroup has this file. Who finds it there, but can't execute it, was on the node.
+        // Every cgroup has this file. "Not executable" (126) instead of "not found" (127) would mean that the
+        // lookup reached the host.
         let named = ExecRequest { args: vec![format!("{there}/cgroup.procs")], ..ExecRequest::default() };
         for (request, code) in [(inside, 125), (named, 127)] {
             match container.exec(&node.runtime, &request) {

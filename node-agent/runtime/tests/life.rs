@@ -1,4 +1,4 @@
-//! Agents come and go, leases end, containers are deleted.
+//! Container lifecycle tests: agent restarts, lease expiry and deletion.
 
 mod node;
 
@@ -24,7 +24,7 @@ fn signals_reach_init_and_death_takes_everything_along() {
         "trap 'echo bye; exit 5' TERM; sleep 1000 & echo ready; while :; do sleep 0.01; done",
     );
     let container = node.start(&bundle);
-    eventually("it is ready", || node.log(&bundle) == ["ready"]);
+    eventually("the container is ready", || node.log(&bundle) == ["ready"]);
     container.signal(libc::SIGTERM).expect("signal");
     let exit = wait_exit(&container);
     assert_eq!((exit.code, node.log(&bundle).last().map(String::as_str)), (5, Some("bye")));
@@ -38,7 +38,7 @@ fn another_agent_adopts_what_one_left_behind() {
     let bundle = node.script("adopt@1", FOREVER);
     let pid = {
         let container = node.start(&bundle);
-        container.init().expect("ask").expect("runs").pid()
+        container.init().expect("query the shim").expect("runs").pid()
     };
     let other = node.other_agent();
     assert_eq!(other.list().expect("list"), std::slice::from_ref(&bundle.instance));
@@ -47,18 +47,18 @@ fn another_agent_adopts_what_one_left_behind() {
     };
     assert_eq!((state.phase, state.init.map(|init| init.pid)), (Phase::Running, Some(pid)));
     let before = node.log(&bundle).len();
-    eventually("it still counts", || node.log(&bundle).len() > before);
+    eventually("the counter advances", || node.log(&bundle).len() > before);
     container.kill_all().expect("kill");
     assert_eq!(wait_exit(&container).signal, Some(9));
     container.release().expect("release");
-    eventually("the shim ends", || matches!(container.status(), Err(RequestError::Connect { .. })));
+    eventually("the shim exits", || matches!(container.status(), Err(RequestError::Connect { .. })));
     let Adopted::Dead(Some(state)) = other.adopt(&bundle.instance).expect("adopt") else {
         panic!("not dead")
     };
     assert_eq!(state.exit.expect("the exit is remembered").signal, Some(9));
 }
 
-/// As an agent without a free descriptor can't.
+/// Simulates a local connection error, such as the agent running out of descriptors.
 #[test]
 fn a_shim_that_cannot_be_asked_is_not_taken_for_dead() {
     let node = Node::new();
@@ -75,7 +75,7 @@ fn a_shim_that_cannot_be_asked_is_not_taken_for_dead() {
     assert!(matches!(node.runtime.adopt(&bundle.instance), Ok(Adopted::Live(..))));
 }
 
-/// The agent of this test is a process of its own, killed without warning.
+/// Runs the agent as a separate process and kills it with SIGKILL.
 #[test]
 fn containers_do_not_notice_the_death_of_their_agent() {
     let node = Node::new();
@@ -90,11 +90,11 @@ fn containers_do_not_notice_the_death_of_their_agent() {
     let instance = bundle.instance.clone();
     let running =
         || matches!(node.runtime.last_state(&instance), Ok(Some(state)) if state.phase == Phase::Running);
-    eventually("it runs", running);
+    eventually("the container runs", running);
     agent.kill().expect("kill -9");
     agent.wait().expect("wait");
     let before = node.log(&bundle).len();
-    eventually("it still counts", || node.log(&bundle).len() > before);
+    eventually("the counter advances", || node.log(&bundle).len() > before);
     assert!(matches!(node.runtime.adopt(&instance), Ok(Adopted::Live(..))));
 }
 
@@ -109,15 +109,15 @@ fn a_lease_that_ends_freezes_and_a_new_one_thaws() {
     let begun = std::time::Instant::now();
     container.lease(Some(boot_ms() + 150)).expect("lease");
     assert_eq!(next(), Event::Fenced);
-    assert!(begun.elapsed() >= Duration::from_millis(150), "not before its time");
+    assert!(begun.elapsed() >= Duration::from_millis(150), "must not be fenced before the lease expires");
     assert!(bundle.cgroup.is_frozen().expect("freezer"));
     assert!(container.status().expect("status").fenced);
     let frozen_at = bundle.cgroup.usage().expect("usage").cpu_us;
     container.lease(Some(boot_ms() + 60_000)).expect("lease");
     assert_eq!(next(), Event::Unfenced);
     assert!(!bundle.cgroup.is_frozen().expect("freezer"));
-    eventually("it runs again", || bundle.cgroup.usage().expect("usage").cpu_us > frozen_at);
-    container.lease(None).expect("for ever");
+    eventually("the container runs again", || bundle.cgroup.usage().expect("usage").cpu_us > frozen_at);
+    container.lease(None).expect("unlimited lease");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_lease_that_comes_too_late_thaws_nothing() {
     assert!(matches!(next(), Event::State { .. }));
     container.lease(Some(0)).expect("lease");
     container.lease(None).expect("lease");
-    assert_eq!(next(), Event::Unfenced, "only the one for ever thawed it");
+    assert_eq!(next(), Event::Unfenced, "only the unlimited lease may thaw the container");
 }
 
 #[test]
@@ -144,11 +144,11 @@ fn a_lease_thaws_nothing_that_the_agent_has_frozen() {
     container.pause().expect("pause");
     assert!(frozen());
     container.lease(Some(boot_ms() + 1)).expect("lease");
-    eventually("it is fenced as well", || container.status().expect("status").fenced);
+    eventually("the container is fenced as well", || container.status().expect("status").fenced);
     container.lease(None).expect("lease");
     assert!(frozen(), "still paused");
     container.lease(Some(boot_ms() + 1)).expect("lease");
-    eventually("it is fenced again", || container.status().expect("status").fenced);
+    eventually("the container is fenced again", || container.status().expect("status").fenced);
     container.resume().expect("resume");
     assert!(frozen(), "still fenced");
     container.lease(None).expect("lease");
@@ -163,14 +163,14 @@ fn a_container_dies_with_its_shim() {
     let node = Node::new();
     let bundle = node.script("shimless@1", FOREVER);
     let container = node.start(&bundle);
-    let init = container.init().expect("ask").expect("runs");
-    container.shim().expect("ask").expect("lives").kill().expect("kill");
+    let init = container.init().expect("query the shim").expect("runs");
+    container.shim().expect("query the shim").expect("the shim is running").kill().expect("kill");
     assert!(init.wait(PATIENCE).expect("wait"), "init is gone");
     eventually("everything is gone", || bundle.cgroup.pids().expect("pids").is_empty());
     let Adopted::Dead(Some(state)) = node.runtime.adopt(&bundle.instance).expect("adopt") else {
         panic!("alive")
     };
-    assert_eq!(state.phase, Phase::Running, "nobody was left to record an exit");
+    assert_eq!(state.phase, Phase::Running, "a killed shim cannot record the exit");
     node.runtime.delete(&bundle.instance).expect("delete");
 }
 
@@ -191,7 +191,7 @@ fn logs_are_rotated() {
     }
 }
 
-/// Everything on the node that a container could leave behind.
+/// Collects the mounts, directories, cgroups and processes that a container could leak on the node.
 fn traces(node: &Node) -> BTreeSet<String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mounts");
     let own_dir = node.dir.path().display().to_string();
@@ -226,11 +226,11 @@ fn deletion_leaves_nothing_whatever_the_state() {
     let check = |name: &str, script: &str, act: &dyn Fn(&container_runtime::Container)| {
         let bundle = node.script(name, script);
         let container = node.runtime.create(&bundle).expect("create");
-        let shim = container.shim().expect("ask").expect("lives");
+        let shim = container.shim().expect("query the shim").expect("the shim is running");
         act(&container);
         node.runtime.delete(&bundle.instance).expect("delete");
         assert!(shim.wait(Duration::ZERO).expect("wait"), "the shim is gone");
-        assert_eq!(traces(&node), before, "{name} left something");
+        assert_eq!(traces(&node), before, "{name} leaked resources");
         node.runtime.delete(&bundle.instance).expect("deleting is idempotent");
     };
     let start = |container: &container_runtime::Container| drop(container.start().expect("start"));
@@ -246,7 +246,7 @@ fn deletion_leaves_nothing_whatever_the_state() {
     });
     check("shimless@1", FOREVER, &|container| {
         start(container);
-        container.shim().expect("ask").expect("lives").kill().expect("kill");
+        container.shim().expect("query the shim").expect("the shim is running").kill().expect("kill");
     });
     check("files@1", "mkdir -p /a/b; echo x > /a/b/c; chmod 0 /a/b", &|container| {
         start(container);
@@ -254,7 +254,7 @@ fn deletion_leaves_nothing_whatever_the_state() {
     });
     node.runtime
         .delete(&InstanceId::new("never@1").expect("an id"))
-        .expect("what never was is deleted already");
+        .expect("deleting an unknown instance succeeds");
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn a_process_handle_is_readable_when_it_has_ended() {
     let node = Node::new();
     let bundle = node.script("handle@1", "sleep 0.05");
     let container = node.start(&bundle);
-    let init: Process = container.init().expect("ask").expect("runs");
+    let init: Process = container.init().expect("query the shim").expect("runs");
     assert!(init.wait(PATIENCE).expect("wait"));
 }
 
@@ -272,17 +272,17 @@ fn a_subscriber_may_go_in_the_moment_of_an_event() {
     let container = node.start(&node.script("web-0@1", FOREVER));
     let events = [container.events().expect("events"), container.events().expect("events")];
     let mut still_there = container.events().expect("events");
-    let shim = Pid::from_raw(container.shim().expect("ask").expect("a shim").pid());
+    let shim = Pid::from_raw(container.shim().expect("query the shim").expect("a shim").pid());
     container.lease(Some(boot_ms() + 200)).expect("lease");
     kill(shim, Signal::SIGSTOP).expect("stop the shim");
     let stat = || fs::read_to_string(format!("/proc/{shim}/stat")).expect("a shim");
-    eventually("it stands still", || stat().contains(") T "));
+    eventually("the shim is stopped", || stat().contains(") T "));
     drop(events);
-    // Both have happened when it goes on: the subscribers' end, and that of the lease.
+    // When the shim resumes, the subscribers have disconnected and the lease has expired.
     std::thread::sleep(Duration::from_millis(300));
-    kill(shim, Signal::SIGCONT).expect("let it go on");
-    while still_there.next_within(PATIENCE).expect("in time").expect("a living shim") != Event::Fenced {}
-    assert!(container.status().expect("a living shim").fenced);
+    kill(shim, Signal::SIGCONT).expect("resume the shim");
+    while still_there.next_within(PATIENCE).expect("in time").expect("the shim is running") != Event::Fenced {}
+    assert!(container.status().expect("the shim is running").fenced);
 }
 
 #[test]
@@ -293,6 +293,6 @@ fn what_a_shim_complains_of_can_be_read() {
     assert_eq!(node.runtime.last_words(&bundle.instance), None);
     let log = node.runtime.instance_dir(&bundle.instance).join("shim.log");
     fs::write(log, format!("{}the end\n", "x".repeat(5000))).expect("write");
-    let words = node.runtime.last_words(&bundle.instance).expect("words");
+    let words = node.runtime.last_words(&bundle.instance).expect("a log tail");
     assert!(words.ends_with("the end") && words.len() < 3000, "{words}");
 }

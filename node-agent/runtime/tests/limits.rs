@@ -1,4 +1,4 @@
-//! Limits bind: measured by the kernel's own accounts, not by the clock.
+//! Tests that resource limits are enforced, measured by kernel accounting rather than wall-clock time.
 
 mod node;
 
@@ -13,7 +13,7 @@ fn limited(script: &str, limits: Limits) -> Overrides {
 fn the_memory_limit_kills_and_is_reported() {
     let node = Node::new();
     let limits = Limits { memory_bytes: Some(16 << 20), ..Limits::default() };
-    // dd takes one buffer of this size.
+    // dd allocates one buffer of the block size.
     let overrides = limited("exec dd if=/dev/zero of=/dev/null bs=64M count=1", limits);
     let (exit, log) = node.run(&node.bundle("hog@1", &overrides));
     assert_eq!((exit.code, exit.signal, exit.oom), (137, Some(9), true), "{log:#?}");
@@ -48,14 +48,14 @@ fn the_cpu_quota_binds() {
     let bundle = node.bundle("spin@1", &limited("while :; do :; done", limits));
     let container = node.start(&bundle);
     let usage = || bundle.cgroup.usage().expect("usage");
-    eventually("it has been held back for a while", || usage().throttled_us > 300_000);
+    eventually("the container has been throttled for 300 ms", || usage().throttled_us > 300_000);
     let used_us = usage().cpu_us;
     let cpu =
         bundle.cgroup.hierarchies.iter().find(|h| h.controllers.contains(&Controller::Cpu)).expect("cpu");
     let stat = std::fs::read_to_string(cpu.dir.join("cpu.stat")).expect("cpu.stat");
     let periods = stat.lines().find_map(|line| line.strip_prefix("nr_periods ")).expect("periods");
     let periods: u64 = periods.parse().expect("a number");
-    // One period may be under way, and the scheduler hands time out in slices of 5 ms per CPU.
+    // One period may be in progress, and the CPU scheduler grants time in 5 ms slices per CPU.
     assert!(used_us <= (periods + 2) * 20_000 + 10_000, "{used_us} us in {periods} periods");
     container.kill_all().expect("kill");
     wait_exit(&container);
@@ -70,7 +70,7 @@ fn usage_is_accounted_and_limits_can_be_changed() {
     );
     let container = node.start(&bundle);
     let usage = || bundle.cgroup.usage().expect("usage");
-    eventually("it uses memory", || usage().memory_bytes > 8 << 20);
+    eventually("the container uses memory", || usage().memory_bytes > 8 << 20);
     eventually("two processes", || usage().pids == 2);
     assert!(usage().working_set_bytes > 8 << 20, "a tmpfs can't be reclaimed");
     assert!(usage().cpu_us > 0);
@@ -87,19 +87,19 @@ fn usage_is_accounted_and_limits_can_be_changed() {
 #[test]
 fn transfers_and_pressure_are_accounted() {
     let node = Node::new();
-    // More processes than processors wait for one. A write past the page cache is accounted at once.
+    // More busy processes than CPUs cause CPU pressure. Direct I/O is accounted immediately.
     let script = "busybox dd if=/dev/zero of=/file bs=64k count=32 oflag=direct 2>&1; \
                   for i in 1 2 3 4 5 6 7 8; do (while :; do :; done) & done; wait";
     let bundle = node.script("waits@1", script);
     let container = node.start(&bundle);
     let usage = || bundle.cgroup.usage().expect("usage");
-    eventually("it waits for a processor", || usage().pressure.expect("accounted").cpu_us > 10_000);
-    // A v1 kernel interface accounts for no transfers.
-    eventually("it has written", || usage().io.is_none_or(|io| io.written_bytes >= 2 << 20));
+    eventually("CPU pressure is reported", || usage().pressure.expect("accounted").cpu_us > 10_000);
+    // Cgroup v1 has no I/O accounting.
+    eventually("the container has written", || usage().io.is_none_or(|io| io.written_bytes >= 2 << 20));
     container.kill_all().expect("kill");
     wait_exit(&container);
     node.runtime.delete(&bundle.instance).expect("delete");
-    assert_eq!(usage(), Usage::default(), "what is gone uses nothing");
+    assert_eq!(usage(), Usage::default(), "a deleted cgroup must report no usage");
 }
 
 #[test]
@@ -151,8 +151,8 @@ fn a_quota_can_be_lowered_and_put_back_while_it_runs() {
     assert_eq!(before.quota_us, None);
     bundle.cgroup.set_cpu_quota(CpuQuota::of_millis(100)).expect("lower it");
     assert_eq!(bundle.cgroup.cpu_quota().expect("quota").cpu_millis(), Some(100));
-    eventually("it is held back", || bundle.cgroup.usage().expect("usage").throttled_us > 100_000);
-    bundle.cgroup.set_cpu_quota(before).expect("put it back");
+    eventually("the container is throttled", || bundle.cgroup.usage().expect("usage").throttled_us > 100_000);
+    bundle.cgroup.set_cpu_quota(before).expect("restore the quota");
     assert_eq!(bundle.cgroup.cpu_quota().expect("quota"), before);
     container.kill_all().expect("kill");
     wait_exit(&container);

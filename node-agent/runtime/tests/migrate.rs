@@ -1,4 +1,4 @@
-//! A container leaves one node and goes on at another, with the real CRIU.
+//! Tests that migrate containers between nodes with the real CRIU.
 
 mod forged;
 #[path = "../../checkpoint/tests/memory/mod.rs"]
@@ -29,7 +29,7 @@ const COUNTER: &str =
 
 struct Checkpoint {
     dir: tempfile::TempDir,
-    /// What isn't in the images.
+    /// Memory pages that are not in the CRIU images.
     memory: Cell<Option<SealedStore>>,
 }
 
@@ -61,7 +61,7 @@ fn take(container: &Container, bundle: &Bundle) -> Checkpoint {
     take_without(container, bundle, &mut || Ok(Carried::new()))
 }
 
-/// The same, but for memory that is carried otherwise.
+/// Dumps and kills the container, omitting the memory that the `frozen` callback transfers separately.
 fn take_without(
     container: &Container,
     bundle: &Bundle,
@@ -82,7 +82,7 @@ fn take_without(
         log_level: LogLevel::Errors,
     };
     let held = &mut |_: &_| {
-        assert!(spec.freezer.open_entrance().is_err(), "no command may enter during a dump");
+        assert!(spec.freezer.open_entrance().is_err(), "exec must be locked out during a dump");
         Fate::Kill
     };
     let hooks = DumpHooks { ready: &mut || Ok(()), frozen, held };
@@ -92,7 +92,7 @@ fn take_without(
     checkpoint
 }
 
-/// The same, but for its memory, which goes into a store.
+/// Dumps and kills the container, saving its memory in a page store instead of the images.
 fn take_with_store(container: &Container, bundle: &Bundle) -> Checkpoint {
     let mut store = Store::create(&std::env::temp_dir(), 1 << 30).expect("a store");
     let checkpoint = take_without(container, bundle, &mut || {
@@ -109,7 +109,8 @@ fn copy(from: PathBuf, to: PathBuf) {
     assert!(done.success());
 }
 
-/// What the agent carries: the upper directory and the content of `/dev/shm`.
+/// Stands in for the agent's file transfer: copies the upper directory and writes a file to the staged
+/// `/dev/shm`.
 fn carry(from: &Bundle, to: &Bundle, state: &State) {
     std::fs::create_dir_all(to.upper_dir()).expect("mkdir");
     copy(from.upper_dir(), to.upper_dir());
@@ -121,7 +122,7 @@ fn carry(from: &Bundle, to: &Bundle, state: &State) {
 
 fn wait_for_hook(events: &mut Events, wanted: Hook) -> i32 {
     loop {
-        match events.next_within(PATIENCE).expect("an event in time").expect("a living shim") {
+        match events.next_within(PATIENCE).expect("an event in time").expect("the shim is running") {
             Event::Held { hook, pid } if hook == wanted => return pid,
             Event::State { .. } | Event::Filled { .. } => {}
             other => panic!("{other:?} instead of {wanted:?}"),
@@ -129,7 +130,7 @@ fn wait_for_hook(events: &mut Events, wanted: Hook) -> i32 {
     }
 }
 
-/// Carries a checkpoint to `node` and restores it up to the hook `wanted`.
+/// Transfers a checkpoint to `node` and restores it up to the hook `wanted`.
 fn restore_until(
     node: &Node,
     from: &Bundle,
@@ -161,7 +162,7 @@ fn restore_prepared(container: &Container, checkpoint: &Checkpoint, wanted: Hook
         if hook == wanted {
             break;
         }
-        container.answer(hook, true).expect("answer");
+        container.answer(hook, true).expect("reply to the hook");
     }
     events
 }
@@ -173,7 +174,7 @@ fn counting(node: &Node) -> (Bundle, Container) {
 fn count(node: &Node, script: &str) -> (Bundle, Container) {
     let bundle = node.script("count-0@1", script);
     let container = node.start(&bundle);
-    eventually("it counts", || node.log(&bundle).len() > 3);
+    eventually("the container logs output", || node.log(&bundle).len() > 3);
     (bundle, container)
 }
 
@@ -188,23 +189,23 @@ fn a_container_goes_on_elsewhere_and_back() {
     let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
     let pid = restored.status().expect("status").init.expect("init").pid;
     assert_eq!(second.cgroup.pids().expect("pids"), [pid], "init is in its cgroup");
-    assert!(restored.answer(Hook::PostRestore, true).is_err(), "another hook is held");
-    restored.answer(Hook::SetupNamespaces, true).expect("answer");
+    assert!(restored.answer(Hook::PostRestore, true).is_err(), "CRIU is waiting at a different hook");
+    restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
     wait_for_hook(&mut events, Hook::PostRestore);
     assert_eq!(b.log(&second).len(), 0, "nothing has run");
-    restored.answer(Hook::PostRestore, true).expect("answer");
+    restored.answer(Hook::PostRestore, true).expect("reply to the hook");
     let event = events.next_within(PATIENCE).expect("in time");
     assert_eq!(event, Some(Event::Restored { pid }));
-    eventually("it goes on", || b.log(&second).len() > 3);
-    assert_eq!(b.log(&second)[0], (counted + 1).to_string(), "it goes on where it stopped");
+    eventually("the container resumes", || b.log(&second).len() > 3);
+    assert_eq!(b.log(&second)[0], (counted + 1).to_string(), "the counter must resume where it stopped");
     let carried = format!("/proc/{pid}/root/dev/shm/carried");
-    assert_eq!(std::fs::read_to_string(carried).expect("the content of a tmpfs came along"), "yes");
+    assert_eq!(std::fs::read_to_string(carried).expect("the tmpfs contents were transferred"), "yes");
 
     let back = take(&restored, &second);
     let third = a.script("count-0@3", COUNTER);
     let (again, _) = restore_until(&a, &second, &third, &back, Hook::PostRestore);
-    again.answer(Hook::PostRestore, true).expect("answer");
-    eventually("it goes on at home", || a.log(&third).len() > 3);
+    again.answer(Hook::PostRestore, true).expect("reply to the hook");
+    eventually("the container resumes on the first node", || a.log(&third).len() > 3);
     again.kill_all().expect("kill");
     assert_eq!(wait_exit(&again).signal, Some(libc::SIGKILL));
 }
@@ -218,10 +219,10 @@ fn memory_comes_from_a_store_and_goes_back() {
         let second = node.script(name, COUNTER);
         let (restored, mut events) = restore_until(node, &first, &second, &checkpoint, Hook::PostRestore);
         assert_eq!(node.log(&second).len(), 0, "nothing has run");
-        restored.answer(Hook::PostRestore, true).expect("answer");
+        restored.answer(Hook::PostRestore, true).expect("reply to the hook");
         while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
-        eventually("it is filled", || !restored.status().expect("status").filling);
-        eventually("it goes on", || node.log(&second).len() > 3);
+        eventually("all pages are loaded", || !restored.status().expect("status").filling);
+        eventually("the container resumes", || node.log(&second).len() > 3);
         (first, container) = (second, restored);
     }
     container.kill_all().expect("kill");
@@ -245,20 +246,20 @@ fn a_moved_container_may_call_what_it_might_before() {
     let checkpoint = take(&container, &first);
     let second = b.script("count-0@2", ASKING);
     let (restored, _events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
-    restored.answer(Hook::PostRestore, true).expect("answer");
-    eventually("it asks again", || b.log(&second).len() > 6);
+    restored.answer(Hook::PostRestore, true).expect("reply to the hook");
+    eventually("the container calls unshare again", || b.log(&second).len() > 6);
     let after = b.log(&second);
     assert!(after.windows(3).any(|lines| lines == before), "{after:#?}");
 }
 
-/// Most of the time it hasn't ended its line.
+/// A script that spends most of its time in the middle of an output line.
 const HALVES: &str = "i=0; while :; do i=$((i+1)); echo -n 'line '; sleep 0.02; echo $i; done";
 
 #[test]
 fn a_log_goes_on_in_the_middle_of_a_line() {
     let (a, b) = (Node::new(), Node::new());
     let (mut first, mut container) = count(&a, HALVES);
-    assert!(container.put_output_aside().is_err(), "it runs");
+    assert!(container.put_output_aside().is_err(), "flushing must be rejected while the container runs");
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
         let checkpoint = take_without(&container, &first, &mut || {
             container.put_output_aside().map_err(|error| Refused::because(error.to_string()))?;
@@ -269,8 +270,8 @@ fn a_log_goes_on_in_the_middle_of_a_line() {
         copy(first.writable_dir.join("logs"), second.writable_dir.join("logs"));
         restore_prepared(&restored, &checkpoint, Hook::PostRestore);
         let before = node.log(&second).len();
-        restored.answer(Hook::PostRestore, true).expect("answer");
-        eventually("it goes on", || node.log(&second).len() > before + 3);
+        restored.answer(Hook::PostRestore, true).expect("reply to the hook");
+        eventually("the container resumes", || node.log(&second).len() > before + 3);
         for (line, number) in node.log(&second).iter().zip(1..) {
             assert_eq!(*line, format!("line {number}"));
         }
@@ -278,7 +279,7 @@ fn a_log_goes_on_in_the_middle_of_a_line() {
     }
 }
 
-/// Counts, and holds so much memory that a pager needs a while.
+/// A script that prints in a loop and holds enough memory to keep the pager busy for a while.
 const LARGE: &str = r#"busybox awk 'BEGIN { s = "x"; while (++i < 28) s = s s; while (1) { print length(s); system("sleep 0.02") } }'"#;
 
 #[test]
@@ -289,9 +290,9 @@ fn a_container_that_loses_its_pager_is_killed_and_says_why() {
     let second = b.script("count-0@2", LARGE);
     let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
     let shim = restored.status().expect("status").shim.pid;
-    restored.answer(Hook::PostRestore, true).expect("answer");
+    restored.answer(Hook::PostRestore, true).expect("reply to the hook");
     while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
-    assert!(restored.status().expect("status").filling, "a pager is at work");
+    assert!(restored.status().expect("status").filling, "the pager must still be loading pages");
     kill_pager_of(shim);
     let exit = wait_exit(&restored);
     assert_eq!(exit.signal, Some(libc::SIGKILL));
@@ -335,7 +336,7 @@ fn memory_without_a_process_is_refused() {
     checkpoint.memory.set(Some(wrong.seal().expect("seal")));
     let second = b.script("count-0@2", COUNTER);
     let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
-    restored.answer(Hook::SetupNamespaces, true).expect("answer");
+    restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
     match events.next_within(PATIENCE).expect("in time").expect("alive") {
         Event::RestoreFailed { message } => assert!(message.contains("4711"), "{message}"),
         other => panic!("{other:?}"),
@@ -350,10 +351,10 @@ fn a_restored_container_dies_with_its_shim() {
     let checkpoint = take(&container, &first);
     let second = b.script("count-0@2", COUNTER);
     let (container, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
-    container.answer(Hook::PostRestore, true).expect("answer");
+    container.answer(Hook::PostRestore, true).expect("reply to the hook");
     while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
-    let init = container.init().expect("ask").expect("it runs");
-    let shim = container.shim().expect("ask").expect("it runs");
+    let init = container.init().expect("query the shim").expect("it runs");
+    let shim = container.shim().expect("query the shim").expect("it runs");
     shim.kill().expect("kill");
     assert!(init.wait(PATIENCE).expect("wait"), "the container outlives its shim");
 }
@@ -365,12 +366,12 @@ fn a_no_at_the_last_moment_leaves_nothing() {
     let checkpoint = take(&container, &first);
     let second = b.script("count-0@2", COUNTER);
     let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::PostRestore);
-    let init = restored.init().expect("ask").expect("it is there, stopped");
-    restored.answer(Hook::PostRestore, false).expect("answer");
+    let init = restored.init().expect("query the shim").expect("init exists");
+    restored.answer(Hook::PostRestore, false).expect("reply to the hook");
     let event = events.next_within(PATIENCE).expect("in time").expect("alive");
     assert!(matches!(event, Event::RestoreFailed { .. }), "{event:?}");
     assert!(init.wait(PATIENCE).expect("wait"), "init is gone");
-    let state = restored.status().expect("the shim still answers");
+    let state = restored.status().expect("the shim still responds");
     assert_eq!((state.phase, state.held), (Phase::Exited, None));
     assert!(second.cgroup.pids().expect("pids").is_empty());
     assert!(b.log(&second).is_empty(), "nothing has run");
@@ -387,8 +388,8 @@ fn another_agent_answers_the_hook_that_one_left_behind() {
         panic!("the shim is gone")
     };
     assert_eq!((state.phase, state.held), (Phase::Restoring, Some(Hook::PostRestore)));
-    container.answer(Hook::PostRestore, true).expect("answer");
-    eventually("it goes on", || b.log(&second).len() > 3);
+    container.answer(Hook::PostRestore, true).expect("reply to the hook");
+    eventually("the container resumes", || b.log(&second).len() > 3);
 }
 
 #[test]
@@ -402,8 +403,8 @@ fn a_lease_that_ends_while_held_forbids_the_yes() {
     eventually("fenced", || container.status().expect("status").fenced);
     assert!(container.answer(Hook::PostRestore, true).is_err());
     container.lease(Some(boot_ms() + 60_000)).expect("lease");
-    container.answer(Hook::PostRestore, true).expect("with a lease it may go on");
-    eventually("it goes on", || b.log(&second).len() > 3);
+    container.answer(Hook::PostRestore, true).expect("a renewed lease allows the restore");
+    eventually("the container resumes", || b.log(&second).len() > 3);
 }
 
 #[test]
@@ -413,7 +414,7 @@ fn a_container_held_in_a_hook_can_be_deleted() {
     let checkpoint = take(&container, &first);
     let second = b.script("count-0@2", COUNTER);
     let (container, _events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
-    let init = container.init().expect("ask").expect("it is there, stopped");
+    let init = container.init().expect("query the shim").expect("init exists");
     b.runtime.delete(&second.instance).expect("delete");
     assert!(init.wait(Duration::ZERO).expect("wait"), "init is gone");
     assert!(!b.runtime.instance_dir(&second.instance).exists());

@@ -1,4 +1,4 @@
-//! Containers on the real kernel: how they begin and end, and what they see.
+//! Tests of container start, exit and environment on the real kernel.
 
 mod node;
 
@@ -77,7 +77,7 @@ fn what_can_not_be_run_is_said_clearly() {
     check("none@1", args(&["foo"]), None, "command not found in image: foo", 127);
     check("path@1", args(&["/bin/foo", "x"]), None, "command not found in image: /bin/foo", 127);
     check("dir@1", args(&["/etc"]), None, "command is not executable in image: /etc", 126);
-    check("empty@1", args(&[]), None, "no command: neither the image nor the workload names one", 125);
+    check("empty@1", args(&[]), None, "no command specified in the image or the workload", 125);
     check("nul@1", args(&["echo", "a\0b"]), None, "command not found in image: echo", 127);
     check("nul@2", args(&["cat", "a\0b"]), None, "argument 1 contains a NUL byte", 125);
     let message = "user not found in image: nobody (no such name in /etc/passwd)";
@@ -92,10 +92,10 @@ fn a_script_without_its_interpreter_fails_at_the_start() {
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
     let bundle =
         node.bundle("script@1", &Overrides { args: Some(vec!["script".into()]), ..Overrides::default() });
-    let container = node.runtime.create(&bundle).expect("it is there and executable");
+    let container = node.runtime.create(&bundle).expect("the script exists and is executable");
     match container.start() {
         Err(RequestError::Refused(Refusal::Program { message, code: 127 })) => {
-            assert!(message.starts_with("the interpreter of /bin/script is not in the image"), "{message}");
+            assert!(message.starts_with("interpreter of /bin/script not found in image"), "{message}");
         }
         other => panic!("{other:?}"),
     }
@@ -107,7 +107,7 @@ fn its_network_can_be_set_up_before_it_starts() {
     let node = Node::new();
     let bundle = node.script("net@1", "cat /sys/class/net/lo/operstate");
     let container = node.runtime.create(&bundle).expect("create");
-    let init = container.init().expect("ask").expect("init waits");
+    let init = container.init().expect("query the shim").expect("init waits");
     let own = std::fs::read_link("/proc/self/ns/net").expect("own");
     let theirs = std::fs::read_link(format!("/proc/{}/ns/net", init.pid())).expect("theirs");
     assert_ne!(own, theirs);
@@ -132,7 +132,7 @@ fn files_are_written_into_its_own_layer() {
     let upper = bundle.upper_dir().join("etc/hosts");
     let owner =
         std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(&upper).expect("in the upper directory"));
-    assert_eq!(owner, 0, "plain ids on disk");
+    assert_eq!(owner, 0, "IDs on disk must not be shifted");
     assert!(!node.image().join("etc/hosts").exists(), "the image is untouched");
 }
 
@@ -178,6 +178,6 @@ fn a_missing_working_directory_is_made_and_a_directory_of_the_image_can_be_renam
     let overrides = Overrides { cwd: Some("/srv/app".into()), ..sh("pwd; busybox mv /etc here; ls here") };
     let bundle = node.bundle("rename@1", &overrides);
     assert_eq!(node.run(&bundle).1, ["/srv/app", "group", "passwd"]);
-    // Where rename(2) fails, `mv` copies the files.
+    // If rename(2) had failed, `mv` would have copied the files into the upper directory.
     assert_eq!(std::fs::read_dir(bundle.upper_dir().join("srv/app/here")).expect("renamed").count(), 0);
 }

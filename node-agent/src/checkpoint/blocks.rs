@@ -1,38 +1,38 @@
-//! Cuts the content of a checkpoint into blocks, so that each block is stored once.
+//! Splits checkpoint data into blocks for deduplication.
 //!
-//! Memory is cut into its pages. Archives are cut where their content says (see `fastcdc`): if a program inserts
-//! something into a file, only the blocks around it change, and not all that follow.
+//! Memory is split into pages. Archives use content-defined chunking (see `fastcdc`), so an insertion into a
+//! file changes only the blocks around it, not all that follow.
 
 use dray_proto::v1::BlockRun;
 use fastcdc::v2020::FastCDC;
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
 
-/// The length of a block of memory, in bytes.
+/// Size of a memory block, in bytes.
 const PAGE: usize = 4096;
-/// The shortest, usual and longest length of a block of an archive, in bytes.
+/// Minimum, average and maximum size of an archive block, in bytes.
 const CUT: (usize, usize, usize) = (4 << 10, 16 << 10, 64 << 10);
 
-/// The hash that tells blocks apart: half of a SHA-256.
+/// Content hash that identifies a block: the first half of its SHA-256.
 pub(super) type Hash = [u8; 16];
 
-/// Where a block is stored.
+/// Location of a block in a checkpoint chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
-    /// In which file: zero is the checkpoint's own, one is that of its base, and so on.
+    /// Position of the file in the chain: 0 is the checkpoint's own file, 1 is its base, and so on.
     pub(super) depth: u32,
-    /// The block's number in that file.
+    /// Index of the block within its file.
     pub(super) number: u32,
 }
 
-/// The kind of some content, by which it is cut.
+/// The type of checkpoint data, which determines how the data is split into blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content {
     Memory,
     Archive,
 }
 
-/// Cuts content into blocks.
+/// Splits data into blocks: pages for memory, content-defined chunks for archives.
 pub(super) fn cut(content: Content, data: &[u8]) -> Vec<&[u8]> {
     match content {
         Content::Memory => data.chunks(PAGE).collect(),
@@ -44,30 +44,30 @@ pub(super) fn cut(content: Content, data: &[u8]) -> Vec<&[u8]> {
     }
 }
 
-/// Computes a block's hash.
 pub(super) fn hash(block: &[u8]) -> Hash {
     let mut hash = Hash::default();
     hash.copy_from_slice(&digest(&SHA256, block).as_ref()[..16]);
     hash
 }
 
-/// The blocks that a new checkpoint can refer to instead of storing them.
+/// Deduplication index: the blocks that a new checkpoint can reference instead of storing them again.
 #[derive(Debug, Default)]
 pub(super) struct Known {
-    /// The blocks that the base uses.
+    /// Blocks referenced by the base checkpoint.
     base: BTreeMap<Hash, Place>,
-    /// The blocks that the new checkpoint uses so far.
+    /// Blocks referenced by the new checkpoint so far.
     used: BTreeMap<Hash, Place>,
 }
 
 impl Known {
-    /// Begins with the blocks of a base's index. For the new checkpoint each of them lies one file deeper.
+    /// Seeds the index from a base checkpoint, whose blocks are one file deeper in the new checkpoint's
+    /// chain.
     pub(super) fn of_base(index: impl IntoIterator<Item = (Hash, Place)>) -> Known {
         let down = |(hash, place): (Hash, Place)| (hash, Place { depth: place.depth + 1, ..place });
         Known { base: index.into_iter().map(down).collect(), used: BTreeMap::new() }
     }
 
-    /// Finds a block that is stored already. From then on it counts as used.
+    /// Looks up an already stored block and marks it as used.
     pub(super) fn find(&mut self, hash: &Hash) -> Option<Place> {
         if let Some(place) = self.used.get(hash) {
             return Some(*place);
@@ -77,18 +77,18 @@ impl Known {
         Some(place)
     }
 
-    /// Adds a block that has just been stored.
+    /// Records a newly stored block.
     pub(super) fn add(&mut self, hash: Hash, place: Place) {
         self.used.insert(hash, place);
     }
 
-    /// All blocks that the new checkpoint uses.
+    /// Returns all blocks that the new checkpoint references.
     pub(super) fn used(&self) -> &BTreeMap<Hash, Place> {
         &self.used
     }
 }
 
-/// Writes places as runs: neighbours become one entry.
+/// Run-length encodes block locations: consecutive blocks become one entry.
 pub(super) fn runs(places: impl IntoIterator<Item = Place>) -> Vec<BlockRun> {
     let mut runs: Vec<BlockRun> = Vec::new();
     for Place { depth, number } in places {
@@ -102,7 +102,8 @@ pub(super) fn runs(places: impl IntoIterator<Item = Place>) -> Vec<BlockRun> {
     runs
 }
 
-/// Reads the places of runs. A message can name any number of them, so the caller must limit how many it takes.
+/// Expands runs into block locations. The run lengths are untrusted, so the caller must limit how many items
+/// it takes.
 pub(super) fn places(runs: &[BlockRun]) -> impl Iterator<Item = Place> {
     runs.iter().flat_map(|run| {
         (0..run.count).map(|nth| Place { depth: run.depth, number: run.first.saturating_add(nth) })

@@ -1,12 +1,12 @@
-//! The format of a checkpoint's file. `docs/checkpoint-format.md` documents it for everybody.
+//! The checkpoint file format, specified in `docs/checkpoint-format.md`.
 //!
 //! ```text
 //! file:    "DRAYCKPT" | version u32 | section ...
 //! section: kind u8 | length u32 | CRC-32 of kind, length and content u32 | content
 //! ```
 //!
-//! Numbers are little-endian. Nothing in a section is trusted. The checksum finds accidents. Against malice every
-//! length is checked against a limit before memory of that length is taken.
+//! Integers are little-endian. Section contents are untrusted. The checksum detects accidental corruption. To
+//! resist malicious files, every length is checked against a limit before memory is allocated for it.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_model::checkpoint::{CheckpointFigures, Subject};
@@ -15,29 +15,29 @@ use dray_model::node::Capabilities;
 use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};
 
-/// The first bytes of each file.
 pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
-/// The version of the format that is written here, and the only one that is read.
+/// The format version that this agent writes, and the only one that it reads.
 pub(super) const VERSION: u32 = 3;
-/// The most bytes of content that one section may have.
+/// Maximum content size of a section, in bytes.
 pub(super) const SECTION_MAX: usize = 64 << 20;
-/// The most bytes of blocks in one section, before they are compressed.
+/// Maximum uncompressed size of the blocks in one section, in bytes.
 pub(super) const BLOCKS_MAX: usize = 4 << 20;
-/// The compression level of zstd: the fastest of the positive ones.
+/// The fastest positive zstd compression level.
 pub(super) const ZSTD_LEVEL: i32 = 1;
 
-/// The kind of a section.
+/// The type of a section in a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The [`Header`], as JSON. It is the first section.
+    /// The [`Header`], as JSON. Always the first section.
     Header,
-    /// Blocks: `count u32 | length u32 of each block | all blocks, one after the other, compressed by zstd`.
+    /// Data blocks: `count u32 | length u32 of each block | concatenated blocks, zstd-compressed`.
     Blocks,
-    /// What to send to a target, in order: `CheckpointEntry` messages, each after its length, compressed by zstd.
+    /// The migration stream to replay, in order: length-delimited `CheckpointEntry` messages,
+    /// zstd-compressed.
     Recipe,
-    /// Some of the blocks that the recipe uses: a `CheckpointIndex` message, compressed by zstd.
+    /// Part of the index of blocks that the recipe references: a `CheckpointIndex` message, zstd-compressed.
     Index,
-    /// The [`Trailer`], as JSON. It is the last section.
+    /// The [`Trailer`], as JSON. Always the last section.
     Trailer,
 }
 
@@ -55,52 +55,52 @@ impl Kind {
     fn of(number: u8) -> Result<Kind> {
         let all = [Kind::Header, Kind::Blocks, Kind::Recipe, Kind::Index, Kind::Trailer];
         let found = all.into_iter().find(|kind| kind.number() == number);
-        found.with_context(|| format!("a section of kind {number}, which this version doesn't know"))
+        found.with_context(|| format!("unsupported checkpoint section kind {number}"))
     }
 }
 
-/// What a checkpoint is of, and what a node needs to restore it.
+/// First section of a checkpoint file: the checkpointed task and the requirements for restoring it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Header {
-    /// The name that the checkpoint had when the file was written.
+    /// Name of the checkpoint at the time the file was written.
     pub(crate) name: CheckpointName,
-    /// The task that was captured.
+    /// The checkpointed task.
     pub(crate) subject: Subject,
-    /// The user id that the container's root had on the node that wrote the file. The container's other ids follow
-    /// it.
+    /// Host UID of the container's root user on the node that wrote the file, and the start of the
+    /// container's ID range.
     pub(crate) first_id: u32,
-    /// The digest of the file that this one builds on, if there is one.
+    /// Digest of the base checkpoint's file, if this checkpoint is incremental.
     pub(crate) base_digest: Option<String>,
-    /// What a node must have to restore it: a `Demand`.
+    /// Requirements for the restoring node: a serialized `Demand`.
     pub(crate) needs: serde_json::Value,
-    /// What the node that wrote the file can do. A node that restores it must be able to do the same.
+    /// Capabilities of the node that wrote the file. The restoring node must have them too.
     pub(crate) capabilities: Capabilities,
-    /// The version of the agent that wrote the file.
+    /// Version of the agent that wrote the file.
     pub(crate) written_by: String,
 }
 
-/// What is known only when the file is complete.
+/// Last section of a checkpoint file: metadata that is known only once the checkpoint is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Trailer {
     /// When the task was frozen, in Unix milliseconds.
     pub(crate) at_ms: u64,
-    /// What was measured while the checkpoint was taken.
+    /// Statistics measured while taking the checkpoint.
     pub(crate) figures: CheckpointFigures,
 }
 
-/// Writes the beginning of a file.
+/// Writes the magic bytes and the format version.
 pub(super) fn write_start(out: &mut impl Write) -> std::io::Result<()> {
     out.write_all(MAGIC)?;
     out.write_all(&VERSION.to_le_bytes())
 }
 
-/// Reads the beginning of a file. An error if this version can't read the file.
+/// Reads the magic bytes and the format version. Fails if the file is not a supported checkpoint.
 pub(super) fn read_start(from: &mut impl Read) -> Result<()> {
     let (mut magic, mut version) = ([0; 8], [0; 4]);
-    from.read_exact(&mut magic).context("read the first bytes of the file")?;
-    ensure!(&magic == MAGIC, "this is no checkpoint of Dray");
+    from.read_exact(&mut magic).context("failed to read the file signature")?;
+    ensure!(&magic == MAGIC, "not a Dray checkpoint file");
     from.read_exact(&mut version)?;
     let version = u32::from_le_bytes(version);
     ensure!(
@@ -110,33 +110,32 @@ pub(super) fn read_start(from: &mut impl Read) -> Result<()> {
     Ok(())
 }
 
-/// Writes one section.
 pub(super) fn write_section(out: &mut impl Write, kind: Kind, content: &[u8]) -> Result<()> {
-    ensure!(content.len() <= SECTION_MAX, "a section of {} bytes is too long", content.len());
+    ensure!(content.len() <= SECTION_MAX, "checkpoint section of {} bytes exceeds the size limit", content.len());
     let length = u32::try_from(content.len())?;
     let written = out
         .write_all(&[kind.number()])
         .and_then(|()| out.write_all(&length.to_le_bytes()))
         .and_then(|()| out.write_all(&checksum(kind, length, content).to_le_bytes()))
         .and_then(|()| out.write_all(content));
-    written.context("write the checkpoint's file")
+    written.context("failed to write the checkpoint file")
 }
 
-/// Reads the next section. There is none at the end of the file.
+/// Reads the next section and verifies its checksum. Returns `None` at end of file.
 pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(Kind, Vec<u8>)>> {
     let mut head = [0; 9];
     match from.read(&mut head[..1])? {
         0 => return Ok(None),
-        _ => from.read_exact(&mut head[1..]).context("the file ends within a section")?,
+        _ => from.read_exact(&mut head[1..]).context("checkpoint file is truncated")?,
     }
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = head;
     let kind = Kind::of(kind)?;
     let (length, expected) = (u32::from_le_bytes([l0, l1, l2, l3]), u32::from_le_bytes([c0, c1, c2, c3]));
-    ensure!(length as usize <= SECTION_MAX, "a section of {length} bytes is too long");
+    ensure!(length as usize <= SECTION_MAX, "checkpoint section of {length} bytes exceeds the size limit");
     let mut content = vec![0; length as usize];
-    from.read_exact(&mut content).context("the file ends within a section")?;
+    from.read_exact(&mut content).context("checkpoint file is truncated")?;
     if checksum(kind, length, &content) != expected {
-        bail!("the file is damaged: the checksum of a section is wrong");
+        bail!("checkpoint file is corrupt: section checksum mismatch");
     }
     Ok(Some((kind, content)))
 }
@@ -149,17 +148,17 @@ fn checksum(kind: Kind, length: u32, content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Reads the lengths of the blocks in a section, and at which byte of it their compressed content begins.
+/// Parses a block section. Returns the block lengths and the offset of the compressed data.
 pub(super) fn block_lengths(content: &[u8]) -> Result<(Vec<u32>, usize)> {
     let number = |at: usize| -> Result<u32> {
-        let bytes = content.get(at..at + 4).context("a section of blocks is too short")?;
+        let bytes = content.get(at..at + 4).context("block section is truncated")?;
         Ok(u32::from_le_bytes(bytes.try_into()?))
     };
     let count = number(0)? as usize;
-    ensure!(count <= BLOCKS_MAX, "a section has {count} blocks");
+    ensure!(count <= BLOCKS_MAX, "block section has too many blocks ({count})");
     let lengths = (0..count).map(|nth| number(4 + 4 * nth)).collect::<Result<Vec<u32>>>()?;
-    ensure!(!lengths.contains(&0), "a block is empty");
+    ensure!(!lengths.contains(&0), "block section contains an empty block");
     let total: u64 = lengths.iter().map(|length| u64::from(*length)).sum();
-    ensure!(total <= BLOCKS_MAX as u64, "a section has {total} bytes of blocks");
+    ensure!(total <= BLOCKS_MAX as u64, "block section of {total} bytes exceeds the size limit");
     Ok((lengths, 4 + 4 * count))
 }

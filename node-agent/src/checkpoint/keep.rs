@@ -1,4 +1,4 @@
-//! Keeps the checkpoints' files that are assigned to this node: fetches those that it lacks, and removes all others.
+//! Syncs the checkpoint store with this node's assignment: fetches missing files and removes unassigned ones.
 
 use super::Checkpoints;
 use super::store::{Draft, Store, create, describe};
@@ -15,50 +15,49 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The pause before something that has failed is tried again.
+/// Delay before a failed fetch or removal is retried.
 const CHECKPOINT_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Fetches and removes files as the assignment says, as long as the agent runs.
+/// Fetches and removes checkpoint files to match the assignment. Runs until the agent exits.
 pub(crate) async fn keep(checkpoints: Checkpoints) {
     let mut assignment = checkpoints.node.watch_assignment();
     loop {
         let assigned = assignment.borrow_and_update().clone();
         let mut missed = false;
-        // A file is removed only on a leader's word. What an earlier agent has left in the ledger may be out of date.
+        // Remove files only on an assignment from a leader: the persisted assignment may be stale.
         if assigned.generation > 0 {
             missed |= !drop_others(&checkpoints, &assigned.checkpoints).await;
         }
         for order in assigned.checkpoints.values() {
             if let Err(error) = ensure_here(&checkpoints, order).await {
-                tracing::warn!(checkpoint = %order.checkpoint, "fetch the checkpoint: {error:#}");
+                tracing::warn!(checkpoint = %order.checkpoint, "failed to fetch checkpoint: {error:#}");
                 missed = true;
             }
         }
         tokio::select! {
-            // If the pause ends first, the change is still there when it is asked for again.
+            // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(CHECKPOINT_RETRY_PAUSE), if missed => {}
         }
     }
 }
 
-/// Looks which files are in the store, and tells the leader. This must happen before the first session, which begins
-/// by telling all files that this node has.
+/// Scans the checkpoint store and publishes the file list for the leader. Must run before the first session,
+/// which starts by reporting all files on this node.
 pub(crate) async fn find(checkpoints: &Checkpoints) -> Result<()> {
     let kept = checkpoints.blocking(Store::list).await;
-    publish(&checkpoints.kept, kept.context("list the checkpoints")?);
+    publish(&checkpoints.kept, kept.context("failed to list checkpoints")?);
     Ok(())
 }
 
-/// Looks which files are in the store, and tells the leader. An error is only logged.
+/// Rescans the checkpoint store and publishes the file list for the leader. Errors are only logged.
 pub(crate) async fn refresh(checkpoints: &Checkpoints) {
     if let Err(error) = find(checkpoints).await {
         tracing::error!("{error:#}");
     }
 }
 
-/// Removes the files that aren't assigned, except for those that were just imported. Returns false if this has to be
-/// tried again later.
+/// Removes unassigned checkpoint files, except for recent imports. Returns `false` if a retry is needed.
 async fn drop_others(
     checkpoints: &Checkpoints,
     assigned: &BTreeMap<CheckpointName, CheckpointAssignment>,
@@ -73,28 +72,28 @@ async fn drop_others(
     }
     let removed = checkpoints.blocking(move |store| {
         others.iter().try_for_each(|name| {
-            tracing::info!(checkpoint = %name, "remove the checkpoint: it isn't assigned to this node");
+            tracing::info!(checkpoint = %name, "removing checkpoint that is not assigned to this node");
             store.remove(name)
         })
     });
     let removed = removed.await;
     if let Err(error) = &removed {
-        tracing::warn!("remove a checkpoint: {error:#}");
+        tracing::warn!("failed to remove checkpoint: {error:#}");
     }
     refresh(checkpoints).await;
     removed.is_ok() && expected.is_empty()
 }
 
-/// The files of a checkpoint and of all that it builds on, its own first. Those that aren't here are fetched.
+/// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that are missing.
 pub(crate) async fn chain(checkpoints: &Checkpoints, name: &CheckpointName) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     let mut next = Some(name.clone());
     while let Some(name) = next {
-        ensure!(paths.len() < CHAIN_MAX, "the checkpoint builds on more than {CHAIN_MAX} files");
+        ensure!(paths.len() < CHAIN_MAX, "checkpoint chain exceeds {CHAIN_MAX} files");
         let assignment = checkpoints.node.assignment();
         let order = assignment.checkpoints.get(&name);
         let order =
-            order.with_context(|| format!("the cluster hasn't given checkpoint {name} to this node"))?;
+            order.with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
         ensure_here(checkpoints, order).await?;
         paths.push(checkpoints.store.path(&name));
         next = order.subject.base.clone();
@@ -102,10 +101,10 @@ pub(crate) async fn chain(checkpoints: &Checkpoints, name: &CheckpointName) -> R
     Ok(paths)
 }
 
-/// Fetches a checkpoint's file from another node, unless it is here.
+/// Fetches a checkpoint's file from another node unless it is already stored locally.
 async fn ensure_here(checkpoints: &Checkpoints, order: &CheckpointAssignment) -> Result<()> {
     let Duty::Keep { file } = &order.duty else { return Ok(()) };
-    // One file at a time: whoever comes second finds the file here.
+    // Serialize fetches, so that a second caller finds the file already stored.
     let _turn = checkpoints.fetching.lock().await;
     let name = &order.checkpoint;
     if checkpoints.kept.borrow().get(name) == Some(&file.digest) {
@@ -115,7 +114,7 @@ async fn ensure_here(checkpoints: &Checkpoints, order: &CheckpointAssignment) ->
     for holder in order.holders.iter().filter(|holder| **holder != checkpoints.machine.config.listen) {
         match fetch(checkpoints, &holder.to_string(), name, file).await {
             Ok(()) => {
-                tracing::info!(checkpoint = %name, %holder, "fetched the checkpoint");
+                tracing::info!(checkpoint = %name, %holder, "fetched checkpoint");
                 refresh(checkpoints).await;
                 return Ok(());
             }
@@ -123,8 +122,8 @@ async fn ensure_here(checkpoints: &Checkpoints, order: &CheckpointAssignment) ->
         }
     }
     match failures.is_empty() {
-        true => bail!("no node that is up has the file of checkpoint {name}"),
-        false => bail!("fetch checkpoint {name}: {}", failures.join("; ")),
+        true => bail!("no available node has the file of checkpoint {name}"),
+        false => bail!("failed to fetch checkpoint {name}: {}", failures.join("; ")),
     }
 }
 
@@ -155,17 +154,17 @@ async fn receive(
     {
         left = left
             .checked_sub(chunk.data.len() as u64)
-            .context("the node sends more than the file's length")?;
-        tokio::task::block_in_place(|| to.write_all(&chunk.data)).context("write the file")?;
+            .context("peer sent more data than the checkpoint file's size")?;
+        tokio::task::block_in_place(|| to.write_all(&chunk.data)).context("failed to write the checkpoint file")?;
     }
     let (name, file) = (name.clone(), file.clone());
     checkpoints
         .blocking(move |store| {
-            to.sync_all().context("write the file")?;
+            to.sync_all().context("failed to sync the checkpoint file")?;
             let came = describe(draft.path(), file.at_ms)?.digest;
             ensure!(
                 came == file.digest,
-                "the received file has the digest {came} instead of {}",
+                "digest mismatch in the received checkpoint file: got {came}, expected {}",
                 file.digest
             );
             store.adopt(draft.path(), &name, &file)

@@ -1,4 +1,4 @@
-//! Reads a checkpoint's file and the files that it builds on.
+//! Reads a checkpoint file and its chain of base files.
 
 use super::blocks::{Hash, Place, places};
 use super::format::{
@@ -17,24 +17,24 @@ use std::io::{BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How many decompressed sections of blocks stay in memory: 16 MiB if they have their usual length.
+/// Number of decompressed block sections to cache: 16 MiB at the usual section size.
 const CACHED_SECTIONS: usize = 16;
 
-/// One file of a chain, after all of it has been checked.
+/// One validated file of a checkpoint chain.
 #[derive(Debug)]
 struct Volume {
     path: PathBuf,
     file: BufReader<File>,
     header: Header,
     trailer: Trailer,
-    /// Where each section of blocks begins, and the number of its first block.
+    /// File offset of each block section, and the number of its first block.
     sections: Vec<(u64, u32)>,
     blocks: u32,
     recipes: Vec<u64>,
     indexes: Vec<u64>,
 }
 
-/// A checkpoint's file together with all files that it builds on.
+/// A checkpoint file together with all its base files.
 #[derive(Debug)]
 pub(crate) struct Chain {
     /// The checkpoint's own file first, then its base's, and so on.
@@ -45,17 +45,17 @@ pub(crate) struct Chain {
 /// The decompressed blocks of one section.
 #[derive(Debug)]
 struct Unpacked {
-    /// The byte at which each block begins, and then the end of the last one.
+    /// Start offset of each block, followed by the end offset of the last block.
     starts: Vec<usize>,
     bytes: Bytes,
 }
 
 impl Volume {
     fn open(path: &Path) -> Result<Volume> {
-        Self::look_through(path).with_context(|| format!("read the checkpoint's file {}", path.display()))
+        Self::look_through(path).with_context(|| format!("failed to read checkpoint file {}", path.display()))
     }
 
-    /// Reads the whole file once. Nothing is made of it before all of it has proved right.
+    /// Reads and validates the whole file, so that nothing is restored from a corrupt checkpoint.
     fn look_through(path: &Path) -> Result<Volume> {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
         read_start(&mut file)?;
@@ -65,68 +65,69 @@ impl Volume {
         loop {
             let at = file.stream_position()?;
             let Some((kind, content)) = read_section(&mut file)? else { break };
-            ensure!(trailer.is_none(), "something comes after its end");
-            ensure!(header.is_some() == (kind != Kind::Header), "its header isn't where it should be");
+            ensure!(trailer.is_none(), "unexpected data after the trailer");
+            ensure!(header.is_some() == (kind != Kind::Header), "header must be the first section and appear only once");
             match kind {
                 Kind::Header => {
-                    header = Some(serde_json::from_slice(&content).context("understand its header")?)
+                    header = Some(serde_json::from_slice(&content).context("failed to parse the header")?)
                 }
                 Kind::Blocks => {
                     sections.push((at, blocks));
                     let count = u32::try_from(block_lengths(&content)?.0.len())?;
-                    blocks = blocks.checked_add(count).context("it has too many blocks")?;
+                    blocks = blocks.checked_add(count).context("checkpoint file has too many blocks")?;
                 }
                 Kind::Recipe => recipes.push(at),
                 Kind::Index => indexes.push(at),
                 Kind::Trailer => {
-                    trailer = Some(serde_json::from_slice(&content).context("understand its end")?);
+                    trailer = Some(serde_json::from_slice(&content).context("failed to parse the trailer")?);
                 }
             }
         }
-        let trailer = trailer.context("it isn't complete: its end is missing")?;
-        let header = header.context("it has no header")?;
+        let trailer = trailer.context("checkpoint file is incomplete: missing trailer")?;
+        let header = header.context("checkpoint file has no header")?;
         Ok(Volume { path: path.to_owned(), file, header, trailer, sections, blocks, recipes, indexes })
     }
 
     fn section(&mut self, at: u64, kind: Kind) -> Result<Vec<u8>> {
         self.file.seek(SeekFrom::Start(at))?;
         let section = read_section(&mut self.file)?.filter(|(found, _)| *found == kind);
-        section.map(|(_, content)| content).with_context(|| format!("{} has changed", self.path.display()))
+        section.map(|(_, content)| content).with_context(|| format!("{} changed while it was being read", self.path.display()))
     }
 
-    /// Finds a block: at which byte of the file its section begins, and which block of that section it is.
+    /// Returns the file offset of the section that contains a block, and the block's index within that
+    /// section.
     fn find(&self, number: u32) -> Result<(u64, usize)> {
         ensure!(number < self.blocks, "{} has no block {number}", self.path.display());
         let after = self.sections.partition_point(|(_, first)| *first <= number);
-        let (at, first) = self.sections.get(after.wrapping_sub(1)).context("no section has it")?;
+        let (at, first) = self.sections.get(after.wrapping_sub(1)).context("block not found in any section")?;
         Ok((*at, (number - first) as usize))
     }
 }
 
 impl Chain {
-    /// Opens the files of a chain, the checkpoint's own first. An error if one is damaged or missing.
+    /// Opens the files of a checkpoint chain, newest first. Fails if a file is corrupt or missing.
     pub(crate) fn open(paths: &[PathBuf]) -> Result<Chain> {
-        ensure!((1..=CHAIN_MAX).contains(&paths.len()), "a chain of {} files", paths.len());
+        ensure!((1..=CHAIN_MAX).contains(&paths.len()), "invalid checkpoint chain length {}", paths.len());
         let volumes = paths.iter().map(|path| Volume::open(path)).collect::<Result<Vec<_>>>()?;
         let last = volumes.last().map(|volume| &volume.header);
         ensure!(
             last.is_some_and(|header| header.base_digest.is_none()),
-            "the file that it builds on is missing"
+            "base checkpoint file is missing"
         );
         Ok(Chain { volumes, cache: VecDeque::new() })
     }
 
-    /// What the checkpoint is of.
+    /// Returns the header of the newest checkpoint in the chain.
     pub(crate) fn header(&self) -> &Header {
         &self.volumes[0].header
     }
 
-    /// What was known when the checkpoint was complete.
+    /// Returns the trailer of the newest checkpoint in the chain.
     pub(crate) fn trailer(&self) -> &Trailer {
         &self.volumes[0].trailer
     }
 
-    /// All blocks that the checkpoint uses. A checkpoint that builds on it can refer to them.
+    /// Returns all blocks that the checkpoint references, which an incremental checkpoint can reuse.
     pub(super) fn index(&mut self) -> Result<Vec<(Hash, Place)>> {
         let mut all = Vec::new();
         for at in self.volumes[0].indexes.clone() {
@@ -134,49 +135,49 @@ impl Chain {
             let index = CheckpointIndex::decode(&*unpack(&content, SECTION_MAX)?)?;
             let (hashes, rest) = index.hashes.as_chunks::<16>();
             let count: u64 = index.blocks.iter().map(|run| u64::from(run.count)).sum();
-            ensure!(rest.is_empty() && hashes.len() as u64 == count, "its index is malformed");
+            ensure!(rest.is_empty() && hashes.len() as u64 == count, "checkpoint block index is malformed");
             all.extend(hashes.iter().copied().zip(places(&index.blocks)));
         }
         Ok(all)
     }
 
-    /// Passes on everything that the source of a move would send, in the same order.
+    /// Replays the checkpoint as the message stream that a migration source would send, in the same order.
     pub(crate) fn replay(&mut self, to: &mut dyn FnMut(MigrateRequest) -> Result<()>) -> Result<()> {
         for at in self.volumes[0].recipes.clone() {
             let content = self.volumes[0].section(at, Kind::Recipe)?;
             let mut recipe = Bytes::from(unpack(&content, SECTION_MAX)?);
             while !recipe.is_empty() {
-                let entry = CheckpointEntry::decode_length_delimited(&mut recipe).context("understand it")?;
+                let entry = CheckpointEntry::decode_length_delimited(&mut recipe).context("failed to decode a checkpoint entry")?;
                 to(self.fill(entry)?)?;
             }
         }
         Ok(())
     }
 
-    /// Puts the content back into a message, from the blocks that the entry names.
+    /// Rebuilds a message by reading its payload from the blocks that the entry references.
     fn fill(&mut self, entry: CheckpointEntry) -> Result<MigrateRequest> {
-        let mut request = entry.request.context("an entry without a request")?;
+        let mut request = entry.request.context("checkpoint entry has no request")?;
         let mut data = Vec::new();
         for place in places(&entry.blocks) {
             data.extend_from_slice(&self.block(place)?);
-            ensure!(data.len() <= CHUNK_BYTES, "an entry has more than {CHUNK_BYTES} bytes");
+            ensure!(data.len() <= CHUNK_BYTES, "checkpoint entry exceeds {CHUNK_BYTES} bytes");
         }
         match request.message.as_mut() {
             Some(Message::Pages(pages)) => pages.data = data.into(),
             Some(Message::Chunk(chunk)) => chunk.data = data.into(),
-            Some(_) | None => ensure!(data.is_empty(), "content where none belongs"),
+            Some(_) | None => ensure!(data.is_empty(), "checkpoint entry has an unexpected payload"),
         }
         Ok(request)
     }
 
     fn block(&mut self, place: Place) -> Result<Bytes> {
         let depth = place.depth as usize;
-        let volume = self.volumes.get(depth).context("it refers to a file that isn't there")?;
+        let volume = self.volumes.get(depth).context("block refers to a base file that is not in the chain")?;
         let (at, nth) = volume.find(place.number)?;
         let unpacked = self.unpacked(depth, at)?;
         match unpacked.starts.get(nth..nth + 2) {
             Some([start, end]) => Ok(unpacked.bytes.slice(*start..*end)),
-            Some(_) | None => bail!("a block is missing"),
+            Some(_) | None => bail!("checkpoint block not found in its section"),
         }
     }
 
@@ -192,7 +193,7 @@ impl Chain {
             starts.push(starts.last().copied().unwrap_or(0) + length as usize);
         }
         let bytes = Bytes::from(unpack(&content[from..], BLOCKS_MAX)?);
-        ensure!(starts.last() == Some(&bytes.len()), "blocks aren't as long as it says");
+        ensure!(starts.last() == Some(&bytes.len()), "block lengths do not match the size of the decompressed section");
         let unpacked = Arc::new(Unpacked { starts, bytes });
         self.cache.push_front((key, unpacked.clone()));
         self.cache.truncate(CACHED_SECTIONS);
@@ -202,8 +203,8 @@ impl Chain {
 
 fn unpack(bytes: &[u8], most: usize) -> Result<Vec<u8>> {
     let mut unpacked = Vec::new();
-    let decoder = zstd::stream::read::Decoder::new(bytes).context("decompress")?;
-    decoder.take(most as u64 + 1).read_to_end(&mut unpacked).context("decompress")?;
-    ensure!(unpacked.len() <= most, "a section is longer than any writer makes it");
+    let decoder = zstd::stream::read::Decoder::new(bytes).context("failed to create a zstd decoder")?;
+    decoder.take(most as u64 + 1).read_to_end(&mut unpacked).context("failed to decompress a checkpoint section")?;
+    ensure!(unpacked.len() <= most, "decompressed checkpoint section exceeds the size limit");
     Ok(unpacked)
 }

@@ -50,7 +50,8 @@ fn noise(seed: u64, bytes: usize) -> Bytes {
     next.take(bytes).collect::<Vec<_>>().into()
 }
 
-/// Memory of which one page is another's for each `changed`, and an archive.
+/// Builds a migration stream of 200 pages and an archive. The first `changed` pages differ from those of
+/// `task(0)`.
 fn task(changed: u64) -> Vec<MigrateRequest> {
     let memory = (0..200).map(|page| {
         let data = noise(if page < changed { 1000 + page } else { page }, 4096);
@@ -116,14 +117,14 @@ fn an_increment_has_what_changed_only() {
     assert_eq!(replayed(&[path("b"), path("a")]).unwrap(), task(3));
     assert_eq!(replayed(&[path("c"), path("b"), path("a")]).unwrap(), task(3));
     let missing = replayed(&[path("b")]).unwrap_err().to_string();
-    assert!(missing.contains("builds on is missing"), "{missing}");
+    assert!(missing.contains("base checkpoint file is missing"), "{missing}");
 }
 
 #[test]
 fn a_long_index_is_cut_into_sections() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
-    // Short pages, so that there are many.
+    // Use tiny pages to get many blocks cheaply.
     let memory = (0..INDEX_BLOCKS as u64 + 9).map(|page| {
         let data = Bytes::copy_from_slice(&page.to_le_bytes());
         let runs = vec![PageRun { first: page, count: 1 }];
@@ -132,11 +133,11 @@ fn a_long_index_is_cut_into_sections() {
     let messages: Vec<_> = memory.map(|message| MigrateRequest { message: Some(message) }).collect();
     write(&path("a"), &header(None), None, &messages);
     assert_eq!(sections(&path("a"), Kind::Index), 2);
-    // The next finds all of them.
+    // An incremental checkpoint reuses the blocks of both index sections.
     let mut base = Chain::open(&[path("a")]).unwrap();
     write(&path("b"), &header(Some("sha256:a")), Some(&mut base), &messages);
     assert_eq!(replayed(&[path("b"), path("a")]).unwrap(), messages);
-    assert_eq!(sections(&path("b"), Kind::Blocks), 0, "it has blocks of its own");
+    assert_eq!(sections(&path("b"), Kind::Blocks), 0, "incremental checkpoint stored duplicate blocks");
 }
 
 #[test]
@@ -169,7 +170,7 @@ fn a_store_has_what_is_complete() {
     let file = describe(draft.path(), 5).unwrap();
     store.adopt(draft.path(), &name, &file).unwrap();
     assert_eq!(file.size_bytes, std::fs::metadata(store.path(&name)).unwrap().len());
-    // What an agent that was killed may leave.
+    // Leftovers of a killed agent.
     for left in ["7.new", "half.sha256"] {
         std::fs::write(dir.path().join("checkpoints").join(left), b"half").unwrap();
     }
@@ -193,7 +194,7 @@ fn a_draft_goes_and_what_comes_unasked_takes_no_other_file_s_place() {
     }
     assert_eq!(store.list().unwrap(), [(name.clone(), "sha256:a".to_owned())].into());
     assert_eq!(std::fs::read_to_string(store.path(&name)).unwrap(), "sha256:a");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "the second is left");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "temporary file was not removed");
 }
 
 #[test]

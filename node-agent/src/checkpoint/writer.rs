@@ -1,4 +1,4 @@
-//! Writes a checkpoint's file from what the source of a move sends.
+//! Writes a migration stream to a checkpoint file.
 
 use super::blocks::{Content, Known, Place, cut, hash, runs};
 use super::format::{BLOCKS_MAX, Header, Kind, Trailer, ZSTD_LEVEL, write_section, write_start};
@@ -13,14 +13,14 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-/// How many bytes of blocks go into one section. A block is never cut in two, so there may be a little more.
+/// Target size of a block section, in bytes. Blocks are never split, so a section may be slightly larger.
 const BLOCKS_BYTES: usize = 1 << 20;
-/// How many bytes of the recipe go into one section.
+/// Target size of a recipe section, in bytes.
 const RECIPE_BYTES: usize = 256 << 10;
-/// How many blocks of the index go into one section. Their hashes are 1 MiB.
+/// Number of blocks per index section. Their hashes take 1 MiB.
 pub(super) const INDEX_BLOCKS: usize = 64 << 10;
 
-/// A checkpoint's file that is being written.
+/// Writer of a checkpoint file.
 #[derive(Debug)]
 pub(crate) struct Writer {
     file: std::io::BufWriter<File>,
@@ -33,7 +33,8 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Begins a file at a path where there is none. With a base, only blocks that the base hasn't are stored.
+    /// Creates a checkpoint file at `path`, which must not exist. With a base, only blocks that the base
+    /// lacks are stored.
     pub(crate) fn create(path: &Path, header: &Header, base: Option<&mut Chain>) -> Result<Writer> {
         let mut file = std::io::BufWriter::new(create(path)?);
         write_start(&mut file)?;
@@ -53,7 +54,7 @@ impl Writer {
         })
     }
 
-    /// Adds a message of the source. Its content must not be compressed.
+    /// Appends a message of the migration stream. The payload must be uncompressed.
     pub(crate) fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
         let blocks = match request.message.as_mut() {
             Some(Message::Pages(pages)) => self.content(Content::Memory, pages.coding, &mut pages.data)?,
@@ -69,7 +70,7 @@ impl Writer {
                 | Message::Freezing(_)
                 | Message::Missing(_),
             ) => Vec::new(),
-            None => bail!("a message without content"),
+            None => bail!("empty migration message"),
         };
         let entry = CheckpointEntry { request: Some(request), blocks: runs(blocks) };
         entry.encode_length_delimited(&mut self.recipe)?;
@@ -78,7 +79,7 @@ impl Writer {
 
     fn content(&mut self, content: Content, coding: i32, data: &mut Bytes) -> Result<Vec<Place>> {
         if coding != i32::from(Coding::Raw) {
-            bail!("content that is compressed already");
+            bail!("checkpoint payload must be uncompressed");
         }
         let data = std::mem::take(data);
         self.content_bytes += data.len() as u64;
@@ -91,11 +92,11 @@ impl Writer {
             return Ok(place);
         }
         let place = Place { depth: 0, number: self.next };
-        self.next = self.next.checked_add(1).context("too many blocks")?;
+        self.next = self.next.checked_add(1).context("checkpoint has too many blocks")?;
         self.known.add(hash, place);
         self.lengths.push(u32::try_from(block.len())?);
         self.blocks.extend_from_slice(block);
-        debug_assert!(self.blocks.len() <= BLOCKS_MAX, "a section of blocks is cut before");
+        debug_assert!(self.blocks.len() <= BLOCKS_MAX, "block section must be flushed before it exceeds the limit");
         if self.blocks.len() >= BLOCKS_BYTES {
             self.flush_blocks()?;
         }
@@ -108,37 +109,37 @@ impl Writer {
         }
         let mut content = u32::try_from(self.lengths.len())?.to_le_bytes().to_vec();
         content.extend(self.lengths.drain(..).flat_map(u32::to_le_bytes));
-        content.extend(zstd::bulk::compress(&self.blocks, ZSTD_LEVEL).context("compress")?);
+        content.extend(zstd::bulk::compress(&self.blocks, ZSTD_LEVEL).context("failed to compress checkpoint blocks")?);
         self.blocks.clear();
         write_section(&mut self.file, Kind::Blocks, &content)
     }
 
     fn flush_recipe(&mut self) -> Result<()> {
-        let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL).context("compress")?;
+        let content = zstd::bulk::compress(&self.recipe, ZSTD_LEVEL).context("failed to compress the checkpoint recipe")?;
         self.recipe.clear();
         write_section(&mut self.file, Kind::Recipe, &content)
     }
 
-    /// Brings everything so far to the disk, so that little is left to be done at the end.
+    /// Syncs the data written so far to disk, to shorten the final sync.
     pub(crate) fn sync(&mut self) -> Result<()> {
         self.file
             .flush()
             .and_then(|()| self.file.get_ref().sync_data())
-            .context("write the checkpoint's file")
+            .context("failed to sync the checkpoint file")
     }
 
-    /// How many bytes of content have been added.
+    /// Returns the number of payload bytes appended so far.
     pub(crate) fn content_bytes(&self) -> u64 {
         self.content_bytes
     }
 
-    /// Completes the file, and brings all of it to the disk.
+    /// Writes the remaining sections and syncs the file to disk.
     pub(crate) fn finish(mut self, trailer: &Trailer) -> Result<()> {
         self.flush_blocks()?;
         self.flush_recipe()?;
         self.write_index()?;
         write_section(&mut self.file, Kind::Trailer, &serde_json::to_vec(trailer)?)?;
-        self.file.flush().and_then(|()| self.file.get_ref().sync_all()).context("write the checkpoint's file")
+        self.file.flush().and_then(|()| self.file.get_ref().sync_all()).context("failed to sync the checkpoint file")
     }
 
     fn write_index(&mut self) -> Result<()> {
@@ -148,7 +149,7 @@ impl Writer {
                 hashes: some.iter().flat_map(|(hash, _)| **hash).collect(),
                 blocks: runs(some.iter().map(|(_, place)| **place)),
             };
-            let content = zstd::bulk::compress(&index.encode_to_vec(), ZSTD_LEVEL).context("compress")?;
+            let content = zstd::bulk::compress(&index.encode_to_vec(), ZSTD_LEVEL).context("failed to compress the checkpoint index")?;
             write_section(&mut self.file, Kind::Index, &content)?;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Fetches the layers of an image that this node lacks: several at a time, each from the first origin that sends it whole.
+//! Downloads an image's missing layers in parallel, each from the first origin (node or registry) that
+//! delivers it intact.
 
 use super::progress::Progress;
 use super::registry::advise;
@@ -21,51 +22,52 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 const LAYERS_AT_ONCE: usize = 4;
-/// How many chunks of a layer may wait for the disk.
+/// Maximum number of a layer's chunks buffered between the download and the disk.
 const WAITING_CHUNKS: usize = 16;
-const MAKE_ROOM: &str = "make room there, for instance with `clusterctl image prune`";
+const MAKE_ROOM: &str = "free up disk space, for example with `clusterctl image prune`";
 
-/// A place that may have layers.
+/// A node or registry from which layers can be downloaded.
 pub(super) enum Origin {
     Node(Peer),
     Registry(Arc<Repository>),
 }
 
-/// Another node's agent.
+/// Client for downloading blobs from another node's agent.
 pub(super) struct Peer {
     address: String,
     client: NodeImagesClient<Channel>,
-    /// The agent couldn't be reached. The other layers don't wait for it again.
+    /// Set when the peer is unreachable, so that the remaining layers skip it instead of timing out again.
     is_away: AtomicBool,
 }
 
-/// One image on its way to this node.
+/// The download of one image to this node.
 pub(super) struct Fetch<'f> {
     pub(super) machine: &'f Machine,
-    /// In the order in which they are asked.
+    /// Layer sources, in the order they are tried.
     pub(super) origins: &'f [Origin],
     pub(super) progress: &'f Progress,
-    /// Whether layers are unpacked. A node that only keeps a copy of the image saves that room.
+    /// Whether to unpack the layers. A node that only stores a replica of the image skips unpacking to save
+    /// disk space.
     pub(super) unpack: bool,
 }
 
-/// Why an origin hasn't brought a layer.
+/// Why a layer could not be downloaded from an origin.
 enum Miss {
-    /// The origin lacks the layer, or has failed.
+    /// The origin lacks the layer, or the download failed.
     Unsent(anyhow::Error),
-    /// The origin has sent something else.
+    /// The downloaded data does not match the layer's digest or size.
     Wrong(ArrivalError),
-    /// The fault is with this node or with the layer, so no other origin would help.
+    /// The problem is with this node or the layer itself, so trying another origin would not help.
     Final(anyhow::Error),
 }
 
 impl Fetch<'_> {
-    /// Fetches the layers, and gives the image its name in the store.
+    /// Downloads the missing layers and stores the image under `reference`.
     pub(super) async fn run(&self, reference: &Reference, image: &Image, documents: Documents) -> Result<()> {
         let arrival = Arc::new(self.machine.blocking(|machine| Ok(machine.images.arrival()?)).await?);
         let mut missing: Vec<&Layer> =
             image.layers.iter().filter(|layer| !arrival.has(&layer.blob)).collect();
-        // The largest layer decides how long all take, so it begins first.
+        // Start the largest layer first, because it determines the total download time.
         missing.sort_by_key(|layer| (Reverse(layer.blob.size), &layer.blob.digest));
         missing.dedup();
         let bytes = missing.iter().fold(0, |sum: u64, layer| sum.saturating_add(layer.blob.size));
@@ -90,16 +92,16 @@ impl Fetch<'_> {
 
     fn check_room(&self, blob_bytes: u64) -> Result<()> {
         let most = self.machine.bounds.image.max_bytes;
-        ensure!(blob_bytes <= most, "the image has more than the limit of {most} bytes (`limits.image`)");
+        ensure!(blob_bytes <= most, "image size exceeds the limit of {most} bytes (`limits.image`)");
         let root = self.machine.images.root();
         let reserve = &self.machine.bounds.reserve;
-        let free = reserve.free_bytes().with_context(|| format!("look at the disk of {}", root.display()))?;
-        // No document says how large a layer is when it is unpacked. It is hardly smaller than its blob.
+        let free = reserve.free_bytes().with_context(|| format!("failed to get the free space of {}", root.display()))?;
+        // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower bound.
         let (needed, free) =
             (blob_bytes.saturating_mul(1 + u64::from(self.unpack)), free.saturating_sub(reserve.bytes));
         ensure!(
             needed <= free,
-            "the image needs at least {} MiB, and the disk of {} has {} MiB free beyond its reserve: {MAKE_ROOM}",
+            "not enough disk space: the image needs at least {} MiB, but {} has only {} MiB free beyond the reserve; {MAKE_ROOM}",
             needed.div_ceil(1 << 20),
             root.display(),
             free >> 20
@@ -113,12 +115,12 @@ impl Fetch<'_> {
             self.progress.count(&layer.blob.digest, layer.blob.size);
             return Ok(());
         };
-        let mut failure = anyhow!("nobody has layer {}", layer.blob.digest);
+        let mut failure = anyhow!("no node or registry has layer {}", layer.blob.digest);
         for origin in self.origins {
             let what = format!("layer {} from {}", layer.blob.digest.short(), origin.name());
             let mut attempt = self.attempt(arrival, layer, origin).await;
             if let Err(Miss::Wrong(error)) = &attempt {
-                self.progress.note(format!("{what}: {error}; it is deleted and fetched once more"));
+                self.progress.note(format!("{what}: {error}; discarding it and retrying once"));
                 attempt = self.attempt(arrival, layer, origin).await;
             }
             failure = match attempt {
@@ -127,7 +129,7 @@ impl Fetch<'_> {
                 Err(Miss::Unsent(error)) => error.context(format!("layer {}", layer.blob.digest.short())),
                 Err(Miss::Wrong(error)) => {
                     anyhow!(
-                        "{what} was wrong twice: {error}; it is damaged or forged, so push it there again"
+                        "{what} failed verification twice: {error}; the layer is corrupt or was tampered with, so push it there again"
                     )
                 }
             };
@@ -135,8 +137,8 @@ impl Fetch<'_> {
         Err(failure)
     }
 
-    /// Passes a layer from an origin to a thread that stores it. If this is cancelled, the thread finds the layer too short,
-    /// and removes what it has written.
+    /// Streams a layer from `origin` to a blocking thread that stores it. On cancellation, the thread sees a
+    /// truncated layer and deletes what it has written.
     async fn attempt(&self, arrival: &Arc<Arrival>, layer: &Layer, origin: &Origin) -> Result<(), Miss> {
         let chunks = origin.open(&layer.blob).await.map_err(Miss::Unsent)?;
         self.progress.count(&layer.blob.digest, 0);
@@ -170,7 +172,7 @@ impl Fetch<'_> {
         while let Some(chunk) = chunks.try_next().await? {
             bytes += chunk.len() as u64;
             if to_disk.send(chunk).await.is_err() {
-                // The thread has given up, and returns the reason.
+                // The storing thread has failed and will return the error.
                 break;
             }
             self.progress.count(blob, bytes);
@@ -197,7 +199,7 @@ impl Origin {
     }
 }
 
-/// What another agent has answered instead of a blob.
+/// The error status that another agent returned for a blob request.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.message())]
 pub(super) struct PeerError(pub(super) Status);
@@ -209,7 +211,7 @@ impl Peer {
     }
 
     pub(super) async fn open(&self, digest: &Digest) -> Result<BoxStream<'static, Result<Bytes>>> {
-        ensure!(!self.is_away.load(Ordering::Relaxed), "the node can't be reached");
+        ensure!(!self.is_away.load(Ordering::Relaxed), "node is unreachable");
         let answer = self.client.clone().fetch_blob(DigestRequest { digest: digest.to_string() }).await;
         self.is_away.store(
             answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable),

@@ -1,4 +1,4 @@
-//! Fetches an image of the cluster from another node. Only the layers that this node lacks are sent.
+//! Fetches an image from another node, downloading only the layers that are missing locally.
 
 use super::Images;
 use super::layers::{Fetch, Origin, Peer};
@@ -7,14 +7,14 @@ use anyhow::{Context as _, Result, ensure};
 use container_image::{Digest, Documents, MAX_DOCUMENT_BYTES, Manifest, Platform, Reference};
 use tokio_stream::StreamExt;
 
-/// Fetches an image from the agent at `holder`. The reference has the image's digest.
+/// Fetches an image from the agent at address `holder`. `reference` must include the image's digest.
 pub(super) async fn fetch(
     images: &Images,
     holder: &str,
     reference: &Reference,
     progress: &Progress,
 ) -> Result<()> {
-    let digest = reference.digest().context("the image has no digest")?;
+    let digest = reference.digest().context("image reference has no digest")?;
     let peer = Peer::new(&images.machine, holder)?;
     let documents = documents(&peer, digest).await?;
     let (origins, unpack) = (&[Origin::Node(peer)], is_run_here(images, digest));
@@ -23,7 +23,7 @@ pub(super) async fn fetch(
         .await
 }
 
-/// Whether a task of this node, or one that is moving here, uses the image.
+/// Whether the image is used by a task that is assigned or migrating to this node.
 fn is_run_here(images: &Images, digest: &Digest) -> bool {
     let assignment = images.node.assignment();
     let tasks =
@@ -37,23 +37,23 @@ async fn documents(peer: &Peer, digest: &Digest) -> Result<Documents> {
     if let Some(chosen) = manifest.choose(&Platform::host())? {
         manifest = serde_json::from_slice(&document(peer, &chosen.digest, &mut documents).await?)?;
     }
-    let config = manifest.config.context("the manifest names no configuration")?;
+    let config = manifest.config.context("image manifest has no config")?;
     let platform: Platform = serde_json::from_slice(&document(peer, &config.digest, &mut documents).await?)?;
     ensure!(
         platform.architecture == Platform::host().architecture,
-        "the image is for {platform}, not for this node"
+        "image platform {platform} does not match this node's architecture"
     );
     Ok(documents)
 }
 
-/// Fetches a document, and adds it to the others.
+/// Fetches an image index, manifest or config, verifies its digest, and adds it to `documents`.
 async fn document(peer: &Peer, digest: &Digest, documents: &mut Documents) -> Result<Vec<u8>> {
     let (mut chunks, mut bytes) = (peer.open(digest).await?, Vec::new());
     while let Some(chunk) = chunks.try_next().await? {
         bytes.extend_from_slice(&chunk);
-        ensure!(bytes.len() as u64 <= MAX_DOCUMENT_BYTES, "document {digest} is too large");
+        ensure!(bytes.len() as u64 <= MAX_DOCUMENT_BYTES, "image metadata {digest} is too large");
     }
-    ensure!(Digest::of(&bytes) == *digest, "document {digest} is damaged");
+    ensure!(Digest::of(&bytes) == *digest, "image metadata {digest} is corrupt: digest mismatch");
     documents.add(bytes.clone());
     Ok(bytes)
 }

@@ -1,4 +1,4 @@
-//! How far an image has come on its way to or from this node. Progress is never written to the cluster's log.
+//! Progress of image downloads and uploads on this node. Progress is never written to the Raft log.
 
 use container_image::Digest;
 use dray_proto::v1::ImageProgress;
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The progress of one image. Cheap to clone.
+/// Transfer progress of one image. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Progress(Arc<Mutex<Counts>>);
 
@@ -18,32 +18,32 @@ struct Counts {
 }
 
 impl Progress {
-    /// The bytes that are through, and all that are expected.
+    /// Returns the bytes transferred so far and the expected total.
     pub(crate) fn now(&self) -> ImageProgress {
         let counts = self.0.lock();
         ImageProgress { done_bytes: counts.blobs.values().sum(), total_bytes: counts.total_bytes }
     }
 
-    /// The notes since the last call.
+    /// Drains the messages queued for the user.
     pub(crate) fn take_notes(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().notes)
     }
 
-    /// Begins to count up to so many bytes.
+    /// Resets the progress and sets the expected total.
     pub(super) fn expect(&self, total_bytes: u64) {
         let mut counts = self.0.lock();
         counts.total_bytes = total_bytes;
         counts.blobs.clear();
     }
 
-    /// Sets how many bytes of a blob are through.
+    /// Sets the number of bytes transferred so far for one blob.
     pub(super) fn count(&self, blob: &Digest, bytes: u64) {
         self.0.lock().blobs.insert(blob.clone(), bytes);
     }
 
-    /// Tells the user something.
+    /// Logs a message about the transfer and queues it for the user.
     pub(super) fn note(&self, text: String) {
-        tracing::info!("copy an image: {text}");
+        tracing::info!("image transfer: {text}");
         self.0.lock().notes.push(text);
     }
 }

@@ -1,5 +1,5 @@
-//! Pulls an image that a user has asked for. A mirror or the registry says what the name means; the layers come from other nodes
-//! if they have them.
+//! Pulls an image at a user's request. A mirror or the registry resolves the reference; layers are downloaded
+//! from other nodes where possible.
 
 use super::layers::{Fetch, Origin, Peer};
 use super::progress::Progress;
@@ -12,20 +12,20 @@ use dray_proto::v1 as wire;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long an image that was pulled by its digest waits for a workload. The cluster keeps such an image only while it is used,
-/// and `apply` may have more images to pull before it writes the workload.
+/// Grace period for an image pulled by digest. The cluster keeps such an image only while a workload uses it,
+/// and `clusterctl apply` may pull more images before it creates the workload.
 const UNUSED_DIGEST_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// How long the search for similar tags may delay an error.
+/// Timeout for listing a repository's tags to suggest similar ones in a "tag not found" error.
 const CLOSE_TAGS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the user has asked for.
+/// A parsed and validated pull request.
 struct Wanted {
     reference: Reference,
     platform: Platform,
     keys: Option<Keys>,
 }
 
-/// Pulls an image, and unpacks it.
+/// Pulls and unpacks an image.
 pub(crate) async fn pull(
     images: &Images,
     order: &wire::PullOrder,
@@ -49,7 +49,7 @@ pub(crate) async fn pull(
         None => images.expected.expect(pinned),
     }
     refresh(images).await;
-    tracing::info!(image = %reference, digest = %image.manifest, "pulled the image");
+    tracing::info!(image = %reference, digest = %image.manifest, "pulled image");
     let (digest, size_bytes) = (image.manifest.to_string(), image.size_bytes());
     Ok(wire::Image { reference: reference.to_string(), digest, size_bytes, ..Default::default() })
 }
@@ -63,11 +63,11 @@ impl Wanted {
         };
         ensure!(
             platform.fits(&host),
-            "this node runs {host}, not {platform}: choose another one with --node"
+            "this node's platform is {host}, not {platform}: choose another node with --node"
         );
         ensure!(
             platform == host || reference.digest().is_none(),
-            "name the digest of the variant itself, without --platform"
+            "--platform can't be combined with a digest: use the digest of the platform-specific image instead"
         );
         let own = order.repositories.last().and_then(|own| own.registry.as_ref());
         let keys = own
@@ -78,13 +78,14 @@ impl Wanted {
     }
 }
 
-/// Asks the mirrors and then the registry. Returns the index of the first that has the image, and its answer.
+/// Tries the mirrors, then the registry. Returns the index of the first repository that has the image, and
+/// the image's metadata.
 async fn resolve_first(
     repositories: &[Arc<Repository>],
     wanted: &Wanted,
     progress: &Progress,
 ) -> Result<(usize, (Image, Documents))> {
-    let (own, mirrors) = repositories.split_last().context("no registry was named")?;
+    let (own, mirrors) = repositories.split_last().context("no registry specified")?;
     for (index, mirror) in mirrors.iter().enumerate() {
         match resolve(mirror, wanted).await {
             Ok(resolved) => return Ok((index, resolved)),
@@ -94,7 +95,8 @@ async fn resolve_first(
     Ok((mirrors.len(), resolve(own, wanted).await.map_err(|error| advise(own.host(), error))?))
 }
 
-/// Gets and checks the image's documents. No layer is fetched of an image that lacks its signature.
+/// Fetches and verifies the image's manifest and config. A missing required signature fails here, before any
+/// layer is downloaded.
 async fn resolve(repository: &Repository, wanted: &Wanted) -> Result<(Image, Documents)> {
     let named = named(repository, &wanted.reference).await?;
     let chosen = match named.manifest.choose(&wanted.platform)? {
@@ -115,7 +117,7 @@ async fn resolve(repository: &Repository, wanted: &Wanted) -> Result<(Image, Doc
     Ok((documents.image(wanted.reference.digest().unwrap_or(&chosen.digest))?, documents))
 }
 
-/// Gets the manifest or index that a reference names. If there is no such tag, the error names similar ones.
+/// Fetches the manifest or index for a reference. If the tag is not found, the error suggests similar tags.
 async fn named(repository: &Repository, reference: &Reference) -> Result<Fetched> {
     if let Some(digest) = reference.digest() {
         return Ok(repository.manifest(&digest.to_string()).await?);
@@ -128,7 +130,7 @@ async fn named(repository: &Repository, reference: &Reference) -> Result<Fetched
     Err(match tokio::time::timeout(CLOSE_TAGS_TIMEOUT, repository.tags()).await {
         Ok(Ok(tags)) if !tags.is_empty() => {
             anyhow!(
-                "there is no tag {tag}: the registry says {words}; the closest tags are: {}",
+                "tag {tag} not found: registry returned {words}; similar tags: {}",
                 close_tags(tag, tags).join(", ")
             )
         }
@@ -136,13 +138,13 @@ async fn named(repository: &Repository, reference: &Reference) -> Result<Fetched
     })
 }
 
-/// Gets a manifest's configuration, if that is of a container for this machine.
+/// Fetches a manifest's config blob, and checks that it describes a container image for this node's platform.
 async fn configuration(repository: &Repository, fetched: &Fetched) -> Result<Vec<u8>> {
-    let config = fetched.manifest.config.as_ref().context("the manifest names no configuration")?;
+    let config = fetched.manifest.config.as_ref().context("image manifest has no config")?;
     let bytes = repository.document(&config.digest).await?;
     let platform = serde_json::from_slice::<Platform>(&bytes).ok();
     let platform =
-        platform.with_context(|| format!("this is no container image, but {:?}", config.media_type))?;
+        platform.with_context(|| format!("not a container image: config has media type {:?}", config.media_type))?;
     let host = Platform::host();
     ensure!(
         platform.fits(&host),

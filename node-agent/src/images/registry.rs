@@ -1,5 +1,5 @@
-//! What this node does with a registry besides pulling: it tries logins, searches, and pushes. A login comes with the
-//! scheduler's request, and is dropped with it.
+//! Registry operations other than pull: login checks, search and push. Credentials arrive with the
+//! scheduler's request and are never stored.
 
 use super::progress::Progress;
 use crate::machine::Machine;
@@ -17,7 +17,7 @@ const UPLOADS_AT_ONCE: usize = 4;
 #[error("{0}")]
 pub(crate) struct RegistryUnreachable(String);
 
-/// Checks a registry's settings, and tries its password if it has one.
+/// Validates a registry's settings and, if they include a password, tries to log in.
 pub(crate) async fn check(settings: &wire::Registry) -> Result<wire::LoginResponse> {
     if !settings.keys_pem.is_empty() {
         Keys::from_pem(&settings.keys_pem)?;
@@ -29,15 +29,15 @@ pub(crate) async fn check(settings: &wire::Registry) -> Result<wire::LoginRespon
     match registry.check().await {
         Ok(asked) => Ok(wire::LoginResponse { unasked: !asked }),
         Err(error @ RegistryError::Denied(_)) => {
-            Err(anyhow!("{error}; check the user's name and the password"))
+            Err(anyhow!("{error}; check the username and password"))
         }
         Err(error) => Err(advise(&settings.host, error)),
     }
 }
 
-/// Finds repositories, or the tags of one.
+/// Searches a registry for repositories, or lists the tags of one repository.
 pub(crate) async fn search(order: &wire::SearchOrder) -> Result<wire::SearchResponse> {
-    let source = order.repository.as_ref().context("no registry was named")?;
+    let source = order.repository.as_ref().context("no registry specified")?;
     let registry = open(source, &Progress::default())?;
     let host = registry.host().to_owned();
     let result = |name, description: Option<String>| wire::SearchResult {
@@ -54,19 +54,20 @@ pub(crate) async fn search(order: &wire::SearchOrder) -> Result<wire::SearchResp
     Ok(wire::SearchResponse { results })
 }
 
-/// Sends an image to a registry. The manifest goes last, so the tag never leads to half an image.
+/// Pushes an image to a registry. The manifest is uploaded last, so the tag never points to an incomplete
+/// image.
 pub(crate) async fn push(
     machine: &Machine,
     order: &wire::PushOrder,
     progress: &Progress,
 ) -> Result<wire::Image> {
     let (reference, digest): (Reference, Digest) = (order.reference.parse()?, order.digest.parse()?);
-    let tag = reference.tag().context("give the image a tag in the registry")?;
-    let target = order.repository.as_ref().context("no registry was named")?;
+    let tag = reference.tag().context("a tag is required to push an image")?;
+    let target = order.repository.as_ref().context("no registry specified")?;
     let repository = &open(target, progress)?.writing(&target.name);
     let image = machine.images.image(&digest)?;
     let manifest =
-        tokio::fs::read(machine.images.blob_path(image.own_manifest())).await.context("read the manifest")?;
+        tokio::fs::read(machine.images.blob_path(image.own_manifest())).await.context("failed to read the image manifest")?;
     let mut blobs: Vec<Blob> =
         image.blobs().filter(|blob| blob.digest != *image.own_manifest()).cloned().collect();
     blobs.sort_by(|a, b| a.digest.cmp(&b.digest));
@@ -90,9 +91,9 @@ pub(crate) async fn push(
     Ok(wire::Image { reference, digest, size_bytes, ..Default::default() })
 }
 
-/// A client of a repository's registry.
+/// Creates a client for the registry that hosts `repository`.
 pub(super) fn open(repository: &wire::Repository, progress: &Progress) -> Result<Registry> {
-    client(repository.registry.as_ref().context("no registry was named")?, progress)
+    client(repository.registry.as_ref().context("no registry specified")?, progress)
 }
 
 fn client(settings: &wire::Registry, progress: &Progress) -> Result<Registry> {
@@ -104,30 +105,30 @@ fn client(settings: &wire::Registry, progress: &Progress) -> Result<Registry> {
     Ok(Registry::new(Settings { host, login, authorities_pem, plain_http, proxy }, notify)?)
 }
 
-/// Adds to an error which registry it is about, and what the user can do.
+/// Adds the registry host and a hint for the user to a registry error.
 pub(super) fn advise(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
     let (error, login) = (error.into(), format!("clusterctl registry login {host}"));
     let advice = match error.downcast_ref() {
         Some(RegistryError::Denied(_)) => {
-            format!("check the image's name, or log in with `{login} --username NAME`")
+            format!("check the image name, or log in with `{login} --username NAME`")
         }
-        Some(RegistryError::Untrusted(_)) => format!("name its authority with `{login} --authority FILE`"),
+        Some(RegistryError::Untrusted(_)) => format!("specify its CA certificate with `{login} --authority FILE`"),
         Some(RegistryError::NotTls) => format!("allow plain HTTP with `{login} --plain-http`"),
 Some(RegistryError::Unreachable(_)) if host.starts_with("localhost") || host.starts_with("127.") => {
-"this address means the node itself; a local cluster reaches your machine at the address of its default gateway".into()
+"this address refers to the node itself; from a local cluster, reach your machine at the address of its default gateway".into()
 }
         Some(RegistryError::Unreachable(_)) => {
             format!(
-                "name a proxy or a mirror with `{login}`, or bring the image with `clusterctl image import FILE`"
+                "configure a proxy or mirror with `{login}`, or import the image with `clusterctl image import FILE`"
             )
         }
         Some(RegistryError::Busy { .. } | RegistryError::Broken(_)) => "try again later".into(),
         Some(RegistryError::NotFound(_)) => {
-            "check the image's name; `clusterctl image search` finds names".into()
+            "check the image name, or find it with `clusterctl image search`".into()
         }
         Some(RegistryError::Unsigned(_)) => "sign it with `cosign sign --key`".into(),
         None if error.is::<PlatformError>() => {
-            "choose another tag, or build the image for this processor".into()
+            "choose another tag, or build the image for this CPU architecture".into()
         }
         Some(_) | None => return error.context(host.to_owned()),
     };

@@ -9,50 +9,52 @@ use container_runtime::remove_tree;
 use dray_model::ids::InstanceId;
 use std::path::{Path, PathBuf};
 
-/// How much of the run directory is left to the ledger and to the shims' records.
+/// Space in the run directory reserved for the persisted assignment and the shims' state files.
 const RESERVED_BYTES: u64 = 8 << 20;
 
-/// How many bytes dumps may use in the run directory now.
+/// Bytes currently available for CRIU dumps in the run directory.
 pub(crate) fn dump_room(machine: &Machine) -> Result<u64> {
     let dir = &machine.config.run_dir;
-    let free = free_bytes(dir).with_context(|| format!("look how much is free in {}", dir.display()))?;
+    let free = free_bytes(dir).with_context(|| format!("failed to get the free space of {}", dir.display()))?;
     Ok(free.saturating_sub(RESERVED_BYTES))
 }
 
-/// The directory for an instance's dump, on the source as on the target. It is in memory if the run directory is a
-/// tmpfs.
+/// The directory for an instance's CRIU dump, on both source and target. It is in memory if the run directory
+/// is a tmpfs.
 pub(crate) fn dump_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.config.run_dir.join("checkpoints").join(id.to_string())
 }
 
-/// Where CRIU writes its log about an instance, and how much.
+/// Returns the directory and level of CRIU's log for a container.
 ///
-/// Usually these are errors in the instance's own directory, which are deleted with the instance. If the environment
-/// variable `DRAY_CRIU_LOGS` names a directory, CRIU writes everything there, and it stays. That makes moves slower.
+/// By default, CRIU logs only errors, to the instance directory, which is deleted with the instance. If
+/// `DRAY_CRIU_LOGS` names a directory, CRIU writes verbose logs there and they are kept. Verbose logging
+/// slows migrations down.
 pub(crate) fn criu_logs(machine: &Machine, id: &impl ContainerName) -> Result<(PathBuf, LogLevel)> {
     let kept = std::env::var_os("DRAY_CRIU_LOGS").map(PathBuf::from).filter(|dir| dir.is_dir());
     let Some(kept) = kept else {
         return Ok((machine.runtime.instance_dir(&runtime_id(id)), LogLevel::Errors));
     };
     let dir = kept.join(id.to_string());
-    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
     Ok((dir, LogLevel::Everything))
 }
 
-/// Makes an empty directory that only root can read. What was there before is removed.
+/// Creates an empty directory accessible only to root, replacing any existing one.
 pub(crate) fn fresh_dir(dir: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
-    remove_tree(dir).with_context(|| format!("remove {}", dir.display()))?;
+    remove_tree(dir).with_context(|| format!("failed to remove {}", dir.display()))?;
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.with_context(|| format!("create {}", dir.display()))
+    made.with_context(|| format!("failed to create {}", dir.display()))
 }
 
-/// Removes an instance's dump. The caller must wait for this, because the next dump goes to the same place.
+/// Removes an instance's CRIU dump. The caller must await the removal, because the next dump reuses the
+/// directory.
 pub(crate) async fn forget_dump(machine: &Machine, id: &InstanceId) {
     let id = id.clone();
     let remove = move |machine: &Machine| {
         members(machine, &id)?.iter().try_for_each(|member| Ok(remove_tree(&dump_dir(machine, member))?))
     };
-    // If this fails, the dump is removed with the instance.
+    // On failure, the dump is removed later with the instance.
     let _ = machine.blocking(remove).await;
 }

@@ -1,6 +1,8 @@
-//! A container's block I/O limits. They are set for each loop device of the task's volumes, and those differ from node to node.
+//! A container's block I/O limits. They are set per loop device of the task's volumes, and those devices
+//! differ from node to node.
 //!
-//! A file in the container's directory has the rates, so that they can be lifted for a freeze and be put back by any agent.
+//! The rates are stored in the container's directory, so they can be lifted during a freeze and restored even
+//! after an agent restart.
 
 use super::members::{file, read, write};
 use super::volumes::{Home, user};
@@ -14,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 
 const IO_LIMITS_FILE: &str = "io-limits.json";
 
-/// Keeps the limits of a task lifted until it is dropped.
+/// Guard that lifts a task's I/O limits and restores them when dropped.
 #[derive(Debug)]
 pub(crate) struct UnlimitedIo(Machine, InstanceId);
 
@@ -24,7 +26,7 @@ impl UnlimitedIo {
         UnlimitedIo(machine.clone(), id.clone())
     }
 
-    /// Lifts the limits of the task that uses a volume. `None` if no task does.
+    /// Lifts the I/O limits of the task that uses `volume`. Returns `None` if the volume is unused.
     pub(crate) fn of(machine: &Machine, volume: &Home) -> Result<Option<UnlimitedIo>> {
         Ok(user(machine, volume)?.map(|id| UnlimitedIo::new(machine, &id)))
     }
@@ -36,17 +38,19 @@ impl Drop for UnlimitedIo {
     }
 }
 
-/// Lets a task's throttled requests through. A process that waits for one can't be frozen, and its volume can't be flushed.
+/// Lifts a task's I/O limits. A process blocked on a throttled request can't be frozen, and its volume can't
+/// be flushed.
 pub(crate) fn lift_io_limits(machine: &Machine, id: &InstanceId) {
     set_all(machine, id, |_| IoRates::default());
 }
 
-/// Enforces the recorded limits of all containers of a task.
+/// Reapplies the recorded I/O limits to all containers of a task.
 pub(crate) fn restore_io_limits(machine: &Machine, id: &InstanceId) {
     set_all(machine, id, |recorded| recorded);
 }
 
-/// A task must be frozen and thawed even if this fails, so errors are only logged.
+/// Sets the I/O limits of all containers of a task. Errors are only logged, because freezing and thawing must
+/// proceed regardless.
 fn set_all(machine: &Machine, id: &InstanceId, choose: fn(IoRates) -> IoRates) {
     for member in active(machine, id).into_iter().flatten() {
         if let Err(error) = member.set_io_limits(machine, choose) {
@@ -56,7 +60,7 @@ fn set_all(machine: &Machine, id: &InstanceId, choose: fn(IoRates) -> IoRates) {
 }
 
 impl Member {
-    /// Records the limits of a container that has just been created or prepared.
+    /// Records the I/O limits of a container that has just been created or prepared.
     pub(crate) fn note_io_limits(&self, machine: &Machine, limits: IoLimits) -> Result<()> {
         if limits == IoLimits::default() {
             return Ok(());
@@ -68,7 +72,7 @@ impl Member {
         write(&file(machine, self, IO_LIMITS_FILE), &rates)
     }
 
-    /// Enforces the recorded limits, if there are any.
+    /// Applies the container's recorded I/O limits, if any.
     pub(crate) fn ensure_io_limits(&self, machine: &Machine) -> Result<()> {
         self.set_io_limits(machine, |recorded| recorded).context("failed to set ioLimits")
     }

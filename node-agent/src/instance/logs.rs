@@ -1,5 +1,5 @@
-//! Where the logs of a task are. There are two: of its present container, and of the one before the last restart.
-//! Both move with the task.
+//! Locations of a task's logs: one for the current container, and one for the container before the last
+//! restart. Both migrate with the task.
 
 use super::{ContainerName, Member, members, runtime_id};
 use crate::machine::Machine;
@@ -8,17 +8,17 @@ use anyhow::Result;
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 
-/// The directory of the log of an instance's present container.
+/// The log directory of an instance's current container.
 pub(crate) fn log_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("logs")
 }
 
-/// The directory of the log of the container before the last restart.
+/// The log directory of the previous container, from before the last restart.
 pub(crate) fn previous_log_dir(machine: &Machine, member: &Member) -> PathBuf {
     machine.config.data_dir.join("previous").join(format!("{}{}", member.instance.task, member.suffix()))
 }
 
-/// The log directories that exist, each with the name of the archive in which it moves.
+/// An instance's existing log directories, each with the archive that carries it in a migration.
 pub(crate) fn log_trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
     let both = |member: &Member| {
         [

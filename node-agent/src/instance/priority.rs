@@ -1,8 +1,9 @@
-//! Gives a freeze priority over the node's other containers.
+//! Gives a task that is being dumped or restored CPU priority over the node's other containers.
 //!
-//! A freeze is hundreds of short steps by the agent, the shim, CRIU and the task's own processes. On a busy node each of them
-//! would queue for a CPU. So all other containers are in the idle scheduling class for as long as any freeze lasts. They still
-//! get all CPU time that the freeze leaves. Nothing is saved: their weights follow from the assignment.
+//! A freeze involves hundreds of short steps by the agent, the shim, CRIU and the task's own processes. On a
+//! busy node, each step would wait for a CPU. So all other containers run in the idle scheduling class while
+//! any freeze is in progress, and get whatever CPU time is left. Their weights are not saved, because they
+//! can be derived from the assignment.
 
 use super::{Member, runtime_id};
 use crate::handle::NodeHandle;
@@ -14,23 +15,25 @@ use dray_model::spec::Resources;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long the priority outlasts its holder. The target's restore ends before the commit, and the freeze after it.
+/// How long the CPU priority lasts after its guard is dropped. On the target, the restore ends before the
+/// commit, but the freeze ends after it.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// The weight of a container without a CPU request, as if it had requested 10m: it gets what the others leave.
+/// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what other
+/// containers leave unused.
 const UNRESERVED_SHARES: u64 = 10;
-/// The least weight of a container that has priority. Each idle container still weighs 3.
+/// Minimum CPU shares of a prioritized container. Each container in the idle class still has a weight of 3.
 const FREEZING_SHARES: u64 = 1024;
 
-/// The instances that have priority now. One may be listed twice.
+/// The instances that currently have CPU priority. May contain duplicates.
 static FREEZING: Mutex<Vec<InstanceId>> = Mutex::new(Vec::new());
 
-/// An instance has priority until this is dropped.
+/// Guard that gives an instance CPU priority until dropped.
 #[derive(Debug)]
 pub(crate) struct FreezePriority(Machine, NodeHandle, InstanceId);
 
 impl FreezePriority {
-    /// Blocks for a few writes per container.
+    /// Prioritizes the instance. Blocks for a few cgroup writes per container on the node.
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, id: &InstanceId) -> FreezePriority {
         update(machine, node, |freezing| freezing.push(id.clone()));
         FreezePriority(machine.clone(), node.clone(), id.clone())
@@ -49,12 +52,12 @@ impl Drop for FreezePriority {
     }
 }
 
-/// Undoes what an agent has left behind that ended during a freeze.
+/// Resets CPU priorities left behind by an agent that exited during a freeze.
 pub(crate) fn reset_priorities(machine: &Machine, node: &NodeHandle) {
     update(machine, node, |_| ());
 }
 
-/// A container's weight against the others. One CPU is 1024 shares, and the kernel takes no fewer than two.
+/// A container's relative CPU weight. One CPU is 1024 shares, and the kernel's minimum is 2.
 pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
     let millis = [requests.cpu, limits.cpu].into_iter().flatten().find(|millis| millis.0 > 0);
     millis.map_or(UNRESERVED_SHARES, |millis| (millis.0 * 1024 / 1000).max(2))

@@ -1,10 +1,10 @@
-//! A table with one thing for each instance that has it.
+//! A thread-safe map keyed by instance ID.
 
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Things by instance. Cheap to clone; all clones are the same table.
+/// A thread-safe map keyed by instance ID. Cheap to clone; clones share the same map.
 #[derive(Debug)]
 pub(crate) struct Registry<T>(Arc<Mutex<BTreeMap<InstanceId, T>>>);
 

@@ -1,4 +1,4 @@
-//! Finds an instance's shim: the process that looks after its container and outlives the agent.
+//! Connects to an instance's shim, the process that supervises the container and outlives the agent.
 
 use super::ContainerName;
 use crate::machine::Machine;
@@ -6,17 +6,16 @@ use anyhow::{Result, bail};
 use container_runtime::{AdoptError, Adopted, Container, State, StateError};
 use std::time::Duration;
 
-/// The pause before a shim that didn't answer is asked again.
+/// Delay before retrying a request to an unresponsive shim.
 const SHIM_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The name that the container runtime has for an instance.
+/// Converts an instance or container name to the container runtime's ID.
 pub(crate) fn runtime_id(id: &impl ContainerName) -> container_runtime::InstanceId {
     container_runtime::InstanceId::new(id.to_string())
-        .unwrap_or_else(|error| unreachable!("every instance id names a directory: {error}"))
+        .unwrap_or_else(|error| unreachable!("instance IDs are always valid directory names: {error}"))
 }
 
-/// Finds what is left of an instance. This may take for ever: it asks until the shim has answered, or is known to be
-/// gone.
+/// Reconnects to a container's shim. May never return: retries until the shim responds or is confirmed dead.
 pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<Adopted, StateError> {
     loop {
         let name = runtime_id(id);
@@ -27,15 +26,15 @@ pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<A
             Ok(Err(AdoptError::Request(error))) => error.into(),
             Err(error) => error,
         };
-        tracing::warn!(instance = %id, "ask the shim again: {error:#}");
+        tracing::warn!(instance = %id, "shim is not responding, retrying: {error:#}");
         tokio::time::sleep(SHIM_RETRY_PAUSE).await;
     }
 }
 
-/// The container of an instance and its state. An error if the shim is gone.
+/// Returns a container's handle and state. Fails if its shim has exited.
 pub(crate) fn live(machine: &Machine, id: &impl ContainerName) -> Result<(Container, State)> {
     match machine.runtime.adopt(&runtime_id(id))? {
         Adopted::Live(container, state) => Ok((container, *state)),
-        Adopted::Dead(_) => bail!("its shim is gone"),
+        Adopted::Dead(_) => bail!("the container's shim has exited"),
     }
 }

@@ -11,13 +11,13 @@ use dray_model::ids::InstanceId;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-/// The directory with all files that a container has written to its root file system.
+/// The overlayfs upper directory, which holds everything a container has written to its root filesystem.
 pub(crate) fn upper_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("writable").join("upper")
 }
 
-/// The directories that a container writes to, each with the name of the archive in which it moves. Volumes
-/// aren't among them.
+/// The writable layers of an instance's active containers, each with the archive that carries it in a
+/// migration. Excludes volumes.
 pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
     let files = |member: &Member| (Archive::Files.of(member.companion()), upper_dir(machine, member));
     let mut trees: Vec<_> = active(machine, id)?.iter().map(files).collect();
@@ -25,7 +25,7 @@ pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, 
     Ok(trees)
 }
 
-/// How many bytes a move would carry of what the container has on the disk, its volumes and logs included.
+/// Bytes of on-disk data that migrating the instance would transfer, including volumes and logs.
 pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
     let images = volumes(machine, id)?.into_values().filter_map(|home| home.image().metadata().ok());
     let images = images.map(|image| image.blocks() * 512).sum();
@@ -33,7 +33,7 @@ pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
         images,
         |sum: u64, (archive, dir)| {
             let pending = Source::open(&dir).and_then(|mut tree| tree.pending());
-            let pending = pending.with_context(|| format!("look at the {archive}"))?;
+            let pending = pending.with_context(|| format!("failed to scan the {archive}"))?;
             Ok(sum.saturating_add(pending.send_bytes))
         },
     )

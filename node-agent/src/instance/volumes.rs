@@ -1,12 +1,12 @@
-//! Volumes on this node's disk, and which of them an instance uses.
+//! Volumes on this node's disk, and the links that record which instance uses them.
 //!
 //! ```text
-//! DATA/volumes/db-0.data.17@3/image       a volume: a file system in a file
-//!                            /files       where it is mounted while its task is here
+//! DATA/volumes/db-0.data.17@3/image       the volume's filesystem image
+//!                            /files       mount point, used while the task is on this node
 //! RUN/volumes/db-0@3/data -> ...          the volumes of an instance, by name
 //! ```
 //!
-//! Only [`discard`] removes a volume that is complete, and only the log asks for that.
+//! Only [`discard`] removes a complete volume, and only when the Raft log orders it.
 
 pub(crate) mod fill;
 
@@ -25,7 +25,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-/// Where a volume is on this node's disk.
+/// A volume's directory on this node's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Home {
     dir: PathBuf,
@@ -41,74 +41,75 @@ impl Home {
         }
     }
 
-    /// The volume's file system. It is there only if it is complete.
+    /// Path of the volume's filesystem image. The file exists only once the volume is complete.
     pub(crate) fn image(&self) -> PathBuf {
         self.dir.join("image")
     }
 
-    /// The file system of a volume that is still arriving.
+    /// Path of the filesystem image while the volume is still being received.
     pub(crate) fn arriving(&self) -> PathBuf {
         self.dir.join("arriving")
     }
 
-    /// Where the file system is mounted.
     pub(crate) fn files(&self) -> PathBuf {
         self.dir.join("files")
     }
 
-    /// An empty file, which exists from when the file system begins to be enlarged until that is done.
+    /// Path of an empty marker file that exists while a resize is in progress.
     fn growing(&self) -> PathBuf {
         self.dir.join("growing")
     }
 
-    /// Whether the file system is mounted: then its task is here.
+    /// Whether the volume is mounted, which means that its task is on this node.
     pub(crate) fn is_mounted(&self) -> bool {
         volume::usage(&self.image(), &self.files()).is_ok()
     }
 
-    /// Starts tracking the writes to the mounted volume, in order to copy it. A gap in the tracking becomes an event of the node.
+    /// Starts tracking writes to the mounted volume in order to copy it. A tracking gap is reported as a node
+    /// event.
     pub(crate) fn track(&self, node: &NodeHandle) -> Result<volume::Source> {
         let (node, name) = (node.clone(), self.dir.file_name().unwrap_or_default().display().to_string());
         Ok(volume::Source::open(&self.image(), &self.files())?.on_gap(move |gap| {
-            let message = format!("volume {name} is compared by checksums, which is slow: {gap}");
+            let message = format!("write tracking failed for volume {name}, falling back to slow checksum comparison: {gap}");
             node.warn("VolumeTrackingGap", message);
         }))
     }
 
-    /// Mounts the file system.
+    /// Mounts the volume, creating the mount point if necessary.
     pub(crate) fn mount(&self) -> Result<()> {
         std::fs::create_dir_all(self.files())
-            .with_context(|| format!("create {}", self.files().display()))?;
+            .with_context(|| format!("failed to create {}", self.files().display()))?;
         Ok(volume::mount_as(self.provisioning, &self.image(), &self.files())?)
     }
 
-    /// Completes or undoes an interrupted commit, in case the volume has been a replica until now.
+    /// Completes or rolls back an interrupted snapshot commit, in case the volume was a replica until now.
     pub(crate) fn finish_replication(&self) -> Result<()> {
         if self.image().exists() && !self.is_mounted() {
-            // No snapshot is received, so none may have any size.
+            // The size limit is 0 because no snapshot will be received.
             drop(volume::SecondCopy::open(&self.dir, 0)?);
         }
         Ok(())
     }
 
-    /// Makes room for contents that arrive. What an earlier attempt has left is removed.
+    /// Prepares an empty directory for an incoming volume, removing leftovers of earlier attempts.
     pub(crate) fn clear(&self) -> Result<()> {
         self.remove()?;
         private_dir(&self.dir)?;
         Ok(std::fs::create_dir_all(self.files())?)
     }
 
-    /// Removes all that there is. Only what the log doesn't know, or gives up, may be removed.
+    /// Deletes the volume's directory. Allowed only for volumes that the Raft log doesn't know or has
+    /// released.
     pub(crate) fn remove(&self) -> Result<()> {
         remove_tree(&self.dir).with_context(|| format!("remove {}", self.dir.display()))
     }
 
-    /// Whether a complete volume is there.
+    /// Whether the volume's complete filesystem image exists.
     pub(crate) fn is_there(&self) -> bool {
         self.image().exists()
     }
 
-    /// Makes an empty file system and mounts it, unless there is one already.
+    /// Mounts the volume, first creating an empty filesystem if none exists.
     pub(crate) fn make(&self, size_bytes: u64) -> Result<()> {
         private_dir(&self.dir)?;
         if !self.image().exists() {
@@ -118,19 +119,19 @@ impl Home {
     }
 }
 
-/// The directory of a second copy, which is made if need be.
+/// Returns the directory of a volume replica, creating it if necessary.
 pub(crate) fn copy_dir(machine: &Machine, dir: &VolumeDir) -> Result<PathBuf> {
     let home = home(machine, dir);
     private_dir(&home.dir)?;
     Ok(home.dir)
 }
 
-/// Where a volume is on this node's disk.
+/// Locates a volume on this node's disk.
 pub(crate) fn home(machine: &Machine, dir: &VolumeDir) -> Home {
     Home::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
 }
 
-/// The metadata of the image of each complete volume or replica on this node's disk, by directory.
+/// File metadata of every complete volume or replica image on this node, by volume directory.
 pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, std::fs::Metadata>> {
     let mut stored = BTreeMap::new();
     for (name, _) in entries(&machine.config.data_dir.join("volumes"))? {
@@ -139,14 +140,14 @@ pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, st
         match image.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => {
-                stored.insert(dir, found.with_context(|| format!("inspect {}", image.display()))?);
+                stored.insert(dir, found.with_context(|| format!("failed to stat {}", image.display()))?);
             }
         }
     }
     Ok(stored)
 }
 
-/// Where the volumes of an instance are noted. That an instance is noted here means that it may use them.
+/// The directory of symlinks to an instance's volumes. A link entitles the instance to use the volume.
 fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
     machine.config.run_dir.join("volumes").join(id.to_string())
 }
@@ -154,24 +155,24 @@ fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
 /// The volumes that an instance uses, by name.
 pub(crate) fn volumes(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, Home>> {
     let volume = |(name, link): (String, PathBuf)| {
-        let home = std::fs::read_link(&link).with_context(|| format!("read {}", link.display()))?;
+        let home = std::fs::read_link(&link).with_context(|| format!("failed to read link {}", link.display()))?;
         Ok((name, Home::at(machine, home)))
     };
     entries(&links_dir(machine, id))?.into_iter().map(volume).collect()
 }
 
-/// What is in a directory, by name. Nothing if there is no such directory.
+/// Lists the names and paths of a directory's entries. A missing directory counts as empty.
 fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let named = |entry: std::io::Result<std::fs::DirEntry>| {
         entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))
     };
     match std::fs::read_dir(dir).and_then(|entries| entries.map(named).collect()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries.with_context(|| format!("list {}", dir.display())),
+        entries => entries.with_context(|| format!("failed to list {}", dir.display())),
     }
 }
 
-/// Notes that an instance uses a task's volumes.
+/// Creates the symlinks which record that an instance uses `volumes`.
 fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Result<()> {
     let dir = links_dir(machine, id);
     let link = || {
@@ -179,21 +180,21 @@ fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Res
         std::fs::create_dir_all(&dir)?;
         volumes.iter().try_for_each(|volume| symlink(home(machine, &volume.dir).dir, dir.join(&volume.name)))
     };
-    link().with_context(|| format!("note the volumes of {id} in {}", dir.display()))
+    link().with_context(|| format!("failed to link the volumes of {id} in {}", dir.display()))
 }
 
-/// What becomes of a task's volumes when its container is made.
+/// The state of a task's volumes when its container is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contents {
-    /// The volumes are on this node, or are new.
+    /// The volumes already exist on this node, or are new.
     Here,
-    /// Other containers of the task are using the volumes, so nothing may be done to them.
+    /// Other containers of the task are using the volumes, so they must be left untouched.
     InUse,
-    /// The volumes arrive from another node, together with the container's memory.
+    /// The volumes will be received from another node, together with the container's memory.
     Arriving,
 }
 
-/// Makes a task's volumes ready. Returns the mounts that bring them into the container.
+/// Prepares a task's volumes and returns the container's bind mounts for them.
 pub(crate) fn open_volumes(
     machine: &Machine,
     id: &InstanceId,
@@ -212,80 +213,83 @@ pub(crate) fn open_volumes(
         let opened = match contents {
             Contents::Here => open(&home, volume),
             Contents::InUse if home.is_mounted() => Ok(()),
-            Contents::InUse => Err(anyhow::anyhow!("it isn't mounted")),
+            Contents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
             Contents::Arriving => home.clear(),
         };
-        match opened.with_context(|| format!("volume {}/{}", task.task, volume.name)) {
-            // The container doesn't need it; but it can't move without it.
+        match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name)) {
+            // The container doesn't mount this volume and can run without it, but the task can't migrate.
             Err(error) if !wanted.iter().any(|wanted| wanted.name == volume.name) => {
-                tracing::warn!(instance = %id, "a volume that isn't mounted: {error:#}");
+                tracing::warn!(instance = %id, "ignoring a volume that the container does not mount: {error:#}");
             }
             opened => opened?,
         }
     }
     let mount = |wanted: &VolumeMount| {
         let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
-        let volume = volume.with_context(|| format!("the cluster knows no volume {}", wanted.name))?;
+        let volume = volume.with_context(|| format!("volume {} not found in the task's assignment", wanted.name))?;
         Ok(bind_own(&home(machine, &volume.dir).files(), Path::new(&wanted.mount_path), wanted.read_only))
     };
     wanted.iter().map(mount).collect()
 }
 
-/// Mounts a volume. A new one is made; but one that must be here and isn't is lost, and nothing is made in its place.
+/// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error and is
+/// never recreated empty.
 fn open(home: &Home, volume: &VolumeAssignment) -> Result<()> {
     home.finish_replication()?;
     ensure!(
         home.image().exists() || !volume.used,
-        "its contents aren't on this node's disk any more ({} is missing). Bring the file back; or, if `clusterctl get volumes` \
-         lists another copy, scale the workload to 0 and use `clusterctl volume attach`. To give the contents up, use \
-         `clusterctl delete volume` instead",
+        "the volume's data is no longer on this node's disk ({} is missing). Restore the file; or, if `clusterctl get volumes` \
+        lists another copy, scale the workload to 0 and run `clusterctl volume attach`. To discard the data, run \
+        `clusterctl delete volume` instead",
         home.image().display()
     );
     home.make(volume.size_bytes)?;
     match grow(home, volume.size_bytes) {
-        // Some kernels can't do that while it is mounted.
+        // Some kernels don't support online resizing.
         Err(GrowError::Refused { .. }) => match grow_unmounted(home, volume.size_bytes) {
             Ok(()) => Ok(std::fs::remove_file(home.growing())?),
-            // The task can work with what it has, and the next start tries again.
+            // The task can run with the old size, and the next start retries the resize.
             Err(GrowError::Program { message, .. }) => {
                 tracing::warn!(
                     volume = volume.name,
-                    "the volume can't be enlarged, and keeps its old size: {message}"
+                    "failed to resize volume, keeping its old size: {message}"
                 );
                 Ok(())
             }
             Err(error) => Err(error.into()),
         },
         Err(GrowError::Failed(Failure { cause, .. })) if cause.kind() == ErrorKind::StorageFull => {
-            tracing::warn!(volume = volume.name, "the volume keeps its old size: {cause}");
+            tracing::warn!(volume = volume.name, "failed to resize volume, keeping its old size: {cause}");
             Ok(())
         }
         grown => Ok(grown?),
     }
 }
 
-/// Makes the volumes of a running task as large as they should be. Returns why one has to wait until its task is started anew.
+/// Grows a running task's volumes to their assigned size. Returns the reason if a resize must wait for the
+/// task to restart.
 pub(crate) fn grow_in_use(machine: &Machine, volumes: &[VolumeAssignment]) -> Result<Option<String>> {
     let mut waits = None;
     for volume in volumes {
         match grow(&home(machine, &volume.dir), volume.size_bytes) {
             Err(error @ GrowError::Refused { .. }) => {
                 waits = Some(format!(
-                    "volume {} becomes larger when the task is started anew: {error}",
+                    "volume {} will be resized when the task restarts: {error}",
                     volume.name
                 ));
             }
-            grown => grown.with_context(|| format!("make volume {} larger", volume.name))?,
+            grown => grown.with_context(|| format!("failed to resize volume {}", volume.name))?,
         }
     }
     Ok(waits)
 }
 
-/// Makes a mounted volume larger, if it is smaller than that.
+/// Grows a mounted volume to `size_bytes` if it is smaller.
 fn grow(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
     let (image, growing) = (home.image(), home.growing());
     let failed = |cause| GrowError::Failed(Failure { what: "enlarge", path: image.clone(), cause });
-    // The file becomes longer before its file system does: if that was interrupted, its length says nothing.
+    // The image file grows before its filesystem does, so its length is meaningless after an interrupted
+    // resize.
     if !growing.exists() && std::fs::metadata(&image).map_err(failed)?.len() >= size_bytes {
         return Ok(());
     }
@@ -295,7 +299,7 @@ fn grow(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
     std::fs::remove_file(&growing).map_err(failed)
 }
 
-/// Enlarges a volume whose task doesn't run yet.
+/// Resizes a volume offline and remounts it. The volume's task must not be running.
 fn grow_unmounted(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
     volume::unmount(&home.files())?;
     let grown = volume::grow_unmounted(&home.image(), size_bytes);
@@ -303,18 +307,19 @@ fn grow_unmounted(home: &Home, size_bytes: u64) -> Result<(), GrowError> {
     grown
 }
 
-/// Removes what is left of imports that an earlier agent hadn't finished: the log doesn't know them.
+/// Removes volume imports that a previous agent process left unfinished. They never reached the Raft log.
 pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
     for (name, dir) in entries(&machine.config.data_dir.join("volumes"))? {
         if name.parse().is_ok_and(|dir: VolumeDir| dir.is_imported()) && !dir.join("image").exists() {
-            tracing::info!(volume = name, "remove an import that was interrupted");
+            tracing::info!(volume = name, "removing interrupted volume import");
             remove_tree(&dir)?;
         }
     }
     Ok(())
 }
 
-/// Lets go of an instance's volumes when the instance is removed. What was still arriving is removed.
+/// Unmounts and releases an instance's volumes when the instance is removed. Partially received volumes are
+/// deleted.
 pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
     for home in volumes(machine, id)?.into_values() {
         volume::unmount(&home.files())?;
@@ -323,14 +328,14 @@ pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
         }
     }
     let dir = links_dir(machine, id);
-    remove_tree(&dir).with_context(|| format!("remove {}", dir.display()))
+    remove_tree(&dir).with_context(|| format!("failed to remove {}", dir.display()))
 }
 
-/// Removes a volume, because the log says so. An error if an instance still uses it.
+/// Deletes a volume as ordered by the Raft log. Fails if an instance still uses the volume.
 pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
     let home = home(machine, dir);
     if let Some(user) = user(machine, &home)? {
-        bail!("{user} still uses it");
+        bail!("volume is still in use by {user}");
     }
     volume::unmount(&home.files())?;
     home.remove()
@@ -346,12 +351,12 @@ pub(super) fn user(machine: &Machine, home: &Home) -> Result<Option<InstanceId>>
     Ok(None)
 }
 
-/// The instances after which directories in `dir` are named.
+/// Parses the entry names in `dir` as instance IDs, skipping other entries.
 fn instances(dir: &Path) -> Result<Vec<InstanceId>> {
     Ok(entries(dir)?.into_iter().filter_map(|(name, _)| name.parse().ok()).collect())
 }
 
-/// Lets everybody write again to the volumes that an earlier agent had frozen.
+/// Thaws any volume filesystems that a previous agent process left frozen.
 pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
         for home in volumes(machine, &id)?.values().filter(|home| home.image().exists()) {
@@ -361,11 +366,11 @@ pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Removes a file, if it is there.
+/// Removes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", path.display()))
+            Err(error).with_context(|| format!("failed to remove {}", path.display()))
         }
         _ => Ok(()),
     }

@@ -1,4 +1,5 @@
-//! Measures how much of the disk a container takes with its root file system. The container may change the files meanwhile.
+//! Measures the disk usage of a container's writable layer. The container may modify its files during the
+//! scan.
 
 use super::{Member, runtime_id, upper_dir};
 use crate::machine::Machine;
@@ -13,23 +14,26 @@ use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-/// An empty file counts as so many bytes, because a disk can run out of inodes, too.
+/// Minimum size charged per file, even an empty one, because a disk can also run out of inodes.
 const FILE_BYTES_MIN: u64 = 4096;
-/// So many levels of a tree stay open. Deeper directories are found again by `..`, because a tree can have any depth.
+/// Number of directory levels kept open during a scan. Trees can be arbitrarily deep, so deeper parents are
+/// reopened through `..`.
 const OPEN_LEVELS: usize = 64;
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// What a source tells a target of a task: what its processes need, and what counts against the target's limits.
+/// A task's requirements, sent from migration source to target: what its processes need, and the usage that
+/// counts against the target's limits.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Demand {
     #[serde(flatten)]
     pub(crate) needs: Needs,
-    /// The most [`written_bytes`] of one of its containers.
+    /// The largest [`written_bytes`] among the task's containers.
     pub(crate) written_bytes: u64,
 }
 
-/// The bytes of the container's files, also of deleted ones that it still uses. What vanishes meanwhile is left out.
+/// Disk usage of a container's writable layer, including deleted files still in use. Files that vanish during
+/// the scan are skipped.
 pub(crate) fn written_bytes(machine: &Machine, member: &Member) -> u64 {
     let mut sum = Sum::default();
     sum.add_tree(&upper_dir(machine, member));
@@ -44,7 +48,8 @@ pub(crate) fn written_bytes(machine: &Machine, member: &Member) -> u64 {
     sum.bytes
 }
 
-/// `/proc` shows no files of a process whose first thread has ended, but it shows them of the other threads.
+/// Picks a live thread of a process. Once the main thread has exited, `/proc` lists open files only under the
+/// other threads.
 fn living_thread(pid: i32) -> Option<i32> {
     fs::read_dir(format!("/proc/{pid}/task"))
         .ok()?
@@ -77,7 +82,7 @@ fn deleted_files(pid: i32) -> Vec<PathBuf> {
 #[derive(Default)]
 struct Sum {
     bytes: u64,
-    /// The inodes that may be met again.
+    /// Inodes already counted that may be encountered again (hard links or deleted files).
     seen: BTreeSet<u64>,
 }
 
@@ -88,7 +93,8 @@ impl Sum {
         }
     }
 
-    /// Follows no link, and stops if a directory was moved so that `..` leads elsewhere.
+    /// Adds a directory tree without following symlinks. Stops if a concurrent rename makes `..` lead to a
+    /// different parent.
     fn add_tree(&mut self, top: &Path) -> Option<()> {
         let mut dir = open(top, DIRECTORY, Mode::empty()).ok()?;
         let (mut left, mut above) = (self.add_entries(&dir), Vec::new());
@@ -106,7 +112,7 @@ impl Sum {
         }
     }
 
-    /// Counts what is in a directory, and returns the names of the directories among it.
+    /// Adds a directory's entries and returns the names of its subdirectories.
     fn add_entries(&mut self, dir: &OwnedFd) -> Vec<CString> {
         let entries = Dir::read_from(dir).into_iter().flatten().map_while(Result::ok);
         let mut directories = Vec::new();

@@ -1,4 +1,5 @@
-//! Extends the lease of this node's containers while no node of the cluster hears from a leader.
+//! Extends the lease of this node's containers during a control plane outage, when no node can reach a
+//! leader.
 
 use super::Agent;
 use crate::handle::{Message, NodeHandle};
@@ -13,13 +14,13 @@ use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How often the lease is looked at.
+/// Interval between checks of the remaining lease time.
 const LEASE_CHECK_PAUSE: Duration = Duration::from_millis(200);
-/// How long another agent may take to say when it last heard from a leader.
+/// Timeout for querying another agent about its last leader contact.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Watches the lease as long as the agent runs. When the lease is about to end, it asks the other nodes whether they
-/// hear from a leader. If enough of them answer, and none does, the lease is extended.
+/// Monitors the lease for the lifetime of the agent. When the lease is about to expire, queries the other
+/// nodes, and extends the lease if enough of them respond and none has recent leader contact.
 pub(crate) async fn extend_leases(Agent { machine, node, contact }: Agent) {
     loop {
         tokio::time::sleep(LEASE_CHECK_PAUSE).await;
@@ -27,18 +28,18 @@ pub(crate) async fn extend_leases(Agent { machine, node, contact }: Agent) {
         if !fence::is_doubtful(full, contact.remaining()) {
             continue;
         }
-        // The lease counts from before the other nodes were asked.
+        // The extended lease starts before the other nodes were queried.
         let now_ms = boot_ms();
         if fence::is_outage(full, &ask(&machine, &node).await) {
-            tracing::debug!("extend the lease: no node hears from a leader");
+            tracing::debug!("extending lease: no node can reach a leader");
             contact.extend(now_ms);
             node.tell(Message::Renewed).await;
         }
     }
 }
 
-/// Asks each other node how long ago it heard from a leader. The outer `None` is a node that didn't answer, the inner
-/// one a node that has never heard from one.
+/// Queries each peer for the time since its last leader contact. `None` means that the peer didn't respond,
+/// `Some(None)` that it has never reached a leader.
 async fn ask(machine: &Machine, node: &NodeHandle) -> Vec<Option<Option<Duration>>> {
     let assignment = node.assignment();
     let asked = assignment.peers.iter().map(|(name, peer)| async move {

@@ -1,8 +1,8 @@
-//! The agent's session with the leading scheduler: one stream of messages in each direction.
+//! The agent's session with the leading scheduler, a bidirectional gRPC stream.
 //!
-//! The agent calls any scheduler. If that one isn't the leader, it names the leader. Then the agent introduces
-//! itself, receives the full assignment and after that only differences, and sends heartbeats and reports until the
-//! stream breaks. Each new session reports everything again.
+//! The agent connects to any scheduler, and a follower redirects it to the leader. The agent then sends its
+//! hello, receives the full assignment followed by diffs, and sends heartbeats and reports until the stream
+//! breaks. Each new session reports the full state again.
 
 use super::{Agent, News};
 use crate::handle::Message;
@@ -29,12 +29,12 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Streaming;
 
-/// How long a scheduler may take to answer the call and to welcome the agent.
+/// Timeout for a scheduler to accept the connection and to send its welcome message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the leader is told how far moves have come.
+/// Interval between migration progress reports to the leader.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
-/// Keeps a session with the leader as long as the agent runs.
+/// Maintains a session with the leader for the lifetime of the agent, reconnecting as needed.
 pub(crate) async fn keep(agent: Agent, news: News) {
     let machine = &agent.machine;
     let mut search =
@@ -51,10 +51,10 @@ pub(crate) async fn keep(agent: Agent, news: News) {
             Err(error) => match error.downcast_ref().and_then(SearchError::lasting_refusal) {
                 Some(message) if refusals.insert(message.to_owned()) => {
                     tracing::error!(
-                        "a scheduler refuses this agent, so containers, images and volumes stay as they are: {message}"
+                        "a scheduler rejected this agent; leaving containers, images and volumes untouched: {message}"
                     );
                 }
-                Some(_) | None => tracing::debug!("look for the leader: {error:#}"),
+                Some(_) | None => tracing::debug!("failed to connect to the leader: {error:#}"),
             },
         }
         search.pause().await;
@@ -64,7 +64,8 @@ pub(crate) async fn keep(agent: Agent, news: News) {
 async fn attach(agent: &Agent, search: &mut Search, news: News) -> Result<Session> {
     let hello = (agent.machine.config.name.clone(), agent.machine.about.clone());
     let volumes = agent.machine.blocking(stored_volumes).await;
-    // The list only adds volumes to the log, so a node with a bad disk still connects, and can be drained.
+    // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk can still
+    // connect and be drained.
     let volumes = volumes.unwrap_or_else(|error| {
         agent.node.warn("VolumesUnreadable", format!("failed to list this node's volumes: {error:#}"));
         BTreeMap::new()
@@ -94,13 +95,13 @@ struct Session {
     assignment: Assignment,
     sent: Reports,
     sent_images: BTreeMap<String, ImageReport>,
-    /// The checkpoints' files that the leader was told of. `None` until it was told which files there are.
+    /// The checkpoint files reported to the leader. `None` until the initial full list has been sent.
     sent_checkpoints: Option<BTreeMap<CheckpointName, String>>,
-    /// The removed volumes that the leader was told of.
+    /// The deleted volumes reported to the leader.
     sent_volumes: BTreeSet<VolumeDir>,
-    /// The states of second copies that the leader was told of.
+    /// The volume replication outcomes reported to the leader.
     sent_copies: BTreeMap<VolumeDir, ReplicationOutcome>,
-    /// The heartbeats that aren't acknowledged yet: by number, when each was sent.
+    /// Send times of unacknowledged heartbeats, by sequence number.
     beats: BTreeMap<u64, u64>,
     sequence: u64,
 }
@@ -114,12 +115,13 @@ impl Session {
     ) -> Result<Session> {
         let first = timeout(WELCOME_TIMEOUT, incoming.message())
             .await
-            .context("the scheduler doesn't say welcome")??;
+            .context("timed out waiting for the scheduler's welcome message")??;
         let Some(FromScheduler::Welcome(welcome)) = first.and_then(|first| first.message) else {
-            bail!("the scheduler didn't say welcome");
+            bail!("scheduler did not send a welcome message");
         };
-        // The scheduler has checked that already. But it is this node's containers that are at stake.
-        let position = LogPosition::from(welcome.position.context("the scheduler names no cluster")?);
+        // The scheduler has already checked the log position. Check again, because this node's containers are
+        // at stake.
+        let position = LogPosition::from(welcome.position.context("welcome message has no log position")?);
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
         let (place, lease_ms) = (place(&welcome)?, welcome.lease_ms);
         agent.node.tell(Message::Joined { place, lease_ms }).await;
@@ -156,8 +158,8 @@ impl Session {
         usage.mark_changed();
         loop {
             tokio::select! {
-                // Nothing is lost when another arm is faster: the next message and each change are still there when
-                // they are asked for again, and a tick that was missed comes at once.
+                // All arms are cancel-safe: pending messages and changes are kept until polled again, and a
+                // missed tick fires immediately.
                 received = self.incoming.message() => match received? {
                     Some(SchedulerMessage { message: Some(message) }) => self.take_in(message).await?,
                     Some(SchedulerMessage { message: None }) => {}
@@ -200,7 +202,7 @@ impl Session {
 
     async fn take_in(&mut self, message: FromScheduler) -> Result<()> {
         match message {
-            FromScheduler::Welcome(_) => bail!("the scheduler said welcome twice"),
+            FromScheduler::Welcome(_) => bail!("scheduler sent a duplicate welcome message"),
             FromScheduler::Full(full) => {
                 self.assignment = full.try_into()?;
                 self.assigned(true).await?;
@@ -214,7 +216,8 @@ impl Session {
             FromScheduler::Histories(histories) => {
                 usage::adopt(&self.news.usage, histories_from_wire(&histories, unix_ms()))
             }
-            // A lease thaws what it froze. That has to wait until the full assignment is known.
+            // Renewing the lease thaws fenced containers, which must wait until the full assignment has
+            // arrived.
             FromScheduler::HeartbeatAck(_) if self.assignment.generation == 0 => {}
             FromScheduler::HeartbeatAck(ack) => {
                 let later = self.beats.split_off(&(ack.sequence + 1));
@@ -228,8 +231,9 @@ impl Session {
         Ok(())
     }
 
-    /// Hands a new assignment to the node task. If there are new nodes in it, the leader hears at once that this node
-    /// knows them. Until it knows that, it can't tell when the leases of this node end, should the node be cut off.
+    /// Passes a new assignment to the node actor. If it adds peers, acknowledges it with an immediate
+    /// heartbeat: until the leader knows which peers this node has, it can't tell when the node's lease would
+    /// expire in a partition.
     async fn assigned(&mut self, meets_peers: bool) -> Result<()> {
         let generation = self.assignment.generation;
         self.agent.node.tell(Message::Assigned(Box::new(self.assignment.clone()))).await;
@@ -242,13 +246,14 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a heartbeat. A scheduler that has answered none for a third of a lease may have been replaced without a word, and a task
-    /// that is being moved may stand still meanwhile: then the agent looks for the leader again.
+    /// Sends a heartbeat. Fails, so that the agent reconnects, if a heartbeat has gone unacknowledged for a
+    /// third of the lease: the leader may have been replaced, and a migrating task may be frozen in the
+    /// meantime.
     async fn beat(&mut self) -> Result<()> {
         let now_ms = boot_ms();
         let waits = self.beats.values().next().map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
         if Duration::from_millis(waits) > (self.lease / 3).max(self.heartbeat * 2) {
-            bail!("the scheduler hasn't answered a heartbeat for {waits} ms");
+            bail!("scheduler has not acknowledged a heartbeat for {waits} ms");
         }
         self.sequence += 1;
         self.beats.insert(self.sequence, now_ms);
@@ -323,7 +328,8 @@ impl Session {
         Ok(())
     }
 
-    /// Returns whether there was something to report. A session's first report has the histories: the leader may be new.
+    /// Reports resource usage and returns whether anything was sent. A session's first report includes the
+    /// full histories, because the leader may be new.
     async fn report_usage(&self, has_sent_histories: bool) -> Result<bool> {
         let report = match &*self.news.usage.borrow() {
             histories if histories.other.is_none() => return Ok(false),
@@ -341,7 +347,7 @@ impl Session {
         self.send(ToScheduler::Report(Report { warnings, ..Report::default() })).await
     }
 
-    /// Reports how far the moves have come, if there are any.
+    /// Reports the transfer progress of ongoing migrations, if any.
     async fn report_progress(&self) -> Result<()> {
         let migrations: Vec<_> =
             self.news.transfers.borrow().iter().map(|(id, watched)| (*id, watched.now()).into()).collect();
@@ -352,7 +358,7 @@ impl Session {
     }
 
     async fn send(&self, what: ToScheduler) -> Result<()> {
-        self.outgoing.send(message(what)).await.context("the stream is closed")
+        self.outgoing.send(message(what)).await.context("session stream is closed")
     }
 }
 
@@ -363,6 +369,6 @@ fn message(message: ToScheduler) -> AgentMessage {
 fn place(welcome: &Welcome) -> Result<Place> {
     Ok(Place {
         cidr: welcome.cluster_cidr.parse().map_err(|e: String| anyhow::anyhow!(e))?,
-        overlay_ip: welcome.overlay_ip.parse().context("overlay_ip")?,
+        overlay_ip: welcome.overlay_ip.parse().context("invalid overlay_ip in the welcome message")?,
     })
 }

@@ -1,4 +1,4 @@
-//! Gives containers other limits and larger volumes while they run.
+//! In-place resize: changes the resource limits and volume sizes of running containers.
 
 use super::Life;
 use super::bundle::limits;
@@ -12,10 +12,11 @@ use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use std::time::Duration;
 
-/// The pause before this is tried again, because the container uses more than its new limit, is being moved, or isn't there yet.
+/// Delay before retrying a resize, when the container exceeds its new limit, is being migrated or doesn't
+/// exist yet.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Gives a container what its assignment says, as soon as that is possible.
+/// Applies the assigned resource limits and volume sizes to an instance, retrying until it succeeds.
 pub(crate) async fn adjust(life: Life, id: InstanceId) {
     let mut said = String::new();
     while let Some(task) = assigned(&life, &id) {
@@ -27,7 +28,7 @@ pub(crate) async fn adjust(life: Life, id: InstanceId) {
             .await;
         let message = match &adjusted {
             Ok(message) => message.clone().unwrap_or_default(),
-            Err(error) => format!("it keeps what it had: {error:#}"),
+            Err(error) => format!("failed to resize, keeping the previous resources: {error:#}"),
         };
         if message != said {
             tracing::info!(instance = %id, "{message}");
@@ -44,10 +45,12 @@ pub(crate) async fn adjust(life: Life, id: InstanceId) {
     }
 }
 
-/// Returns what a user should know of it, or `None` if it is too early.
+/// Attempts the resize once. Returns a status message for the user (possibly empty), or `None` if it must be
+/// retried later.
 fn adjust_now(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<Option<String>> {
     let cgroup = machine.cgroups.instance(&runtime_id(id));
-    // What is being made may still get the old limits, and the end of a copy puts an old quota back.
+    // A container being created may still get the old limits, and a throttled pre-copy restores the old CPU
+    // quota when it ends.
     if !cgroup.exists() || is_throttled(machine, id) {
         return Ok(None);
     }

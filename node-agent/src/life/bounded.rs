@@ -1,7 +1,8 @@
-//! Keeps containers within the node's bounds.
+//! Enforces the node's resource limits on containers.
 //!
-//! The kernel does that for memory and processes. For files it would need quotas, which most file systems are mounted without. So the
-//! agent watches the free space, measures the containers when it shrinks, and kills one that has written too much.
+//! The kernel enforces the memory and process limits. Disk limits would need quotas, which most filesystems
+//! are mounted without. So the agent polls the free space, measures the containers when it shrinks, and
+//! evicts any that has written too much.
 
 use super::Life;
 use super::bundle::cpu_quota;
@@ -17,17 +18,17 @@ use dray_model::ids::InstanceId;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The pause between two looks at the disk's free space.
+/// Interval between checks of the disk's free space.
 const FREE_SPACE_PAUSE: Duration = Duration::from_millis(500);
-/// After this time the containers are measured even if the free space is the same.
+/// Maximum time between measurements of container disk usage, even if the free space hasn't changed.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
-/// After measuring, the agent rests so many times as long as that took.
+/// After a disk usage scan, the agent sleeps for this multiple of the scan's duration.
 const MEASURE_REST: u32 = 4;
 
-/// One run of a container: its name, and when it was made.
+/// Identifies one run of a container by its name and creation time.
 type Run = (Member, Option<u64>);
 
-/// Runs as long as the agent.
+/// Enforces the node's disk, memory, process and CPU limits for the lifetime of the agent.
 pub(crate) async fn keep_bounded(life: Life) {
     let bounds = &life.machine.bounds;
     let rules = Rules { container_bytes: bounds.container_files_bytes, reserve_bytes: bounds.reserve.bytes };
@@ -36,13 +37,13 @@ pub(crate) async fn keep_bounded(life: Life) {
         let began = Instant::now();
         match enforce(&life, rules, &before).await {
             Ok(now) => before = now,
-            Err(error) => tracing::warn!("measure the files of containers: {error:#}"),
+            Err(error) => tracing::warn!("failed to measure container disk usage: {error:#}"),
         }
         sleep((began.elapsed() * MEASURE_REST).min(MEASURE_INTERVAL)).await;
         while began.elapsed() < MEASURE_INTERVAL {
             sleep(FREE_SPACE_PAUSE).await;
             let free = bounds.reserve.free_bytes().unwrap_or(before.free_bytes);
-            // Room that has become free must not hide what is written afterwards.
+            // Track the maximum, so that freed space doesn't mask later writes.
             before.free_bytes = before.free_bytes.max(free);
             if rules.is_worth_a_look(before.free_bytes, free) {
                 break;
@@ -73,7 +74,7 @@ async fn enforce(life: &Life, rules: Rules, before: &Look<Run>) -> Result<Look<R
         match life.make(&run.0.instance, move |machine| evict(machine, &own, reason)).await {
             Ok(()) => freed_bytes += now.written_bytes[run],
             Err(error) => {
-                tracing::warn!(instance = %run.0, "end a container that has written too much: {error:#}")
+                tracing::warn!(instance = %run.0, "failed to evict container for excessive disk usage: {error:#}")
             }
         }
     }
@@ -81,21 +82,22 @@ async fn enforce(life: &Life, rules: Rules, before: &Look<Run>) -> Result<Look<R
     Ok(now)
 }
 
-/// This is repeated, because systemd resets the limits of a unit's cgroup when it reloads its units.
+/// Sets the limits of the parent cgroup of all containers. Called periodically, because systemd resets a
+/// unit's cgroup limits on reload.
 fn limit_together(machine: &Machine) {
     let (cgroup, capacity, bounds) = (machine.cgroups.cgroup(), machine.about.capacity, &machine.bounds);
     let limit = |memory_bytes| cgroup.limit_together(memory_bytes, capacity.pids.min(bounds.pids));
     if let Err(error) = limit(capacity.memory_bytes.min(bounds.memory_bytes)) {
-        // While the tasks use more than `[capacity]`, the machine's own reserve is kept at least.
+        // While the tasks use more than `[capacity]`, at least protect the memory reserved for the system.
         let is_reserve_kept = limit(bounds.memory_bytes).is_ok();
         tracing::warn!(
             is_reserve_kept,
-            "failed to limit memory and processes of all containers together: {:#}",
+            "failed to set the combined memory and process limits for all containers: {:#}",
             anyhow!(error)
         );
     }
     let quota = cpu_quota(machine.cpu_limit_millis());
-    // Setting the same quota again would lift it for a moment.
+    // Rewriting an unchanged quota would briefly lift it.
     if cgroup.cpu_quota().ok() != Some(quota)
         && let Err(error) = cgroup.set_cpu_quota(quota)
     {
@@ -110,7 +112,7 @@ fn run_of(machine: &Machine, member: &Member) -> Option<Run> {
     Some((member.clone(), machine.runtime.last_state(&runtime_id(member)).ok()??.created_at_ms))
 }
 
-/// Kills a container and removes its files. They would stay for ever if the task isn't started again.
+/// Kills a container and deletes its writable layer, which would otherwise remain if the task never restarts.
 fn evict(machine: &Machine, run: &Run, reason: String) -> Result<()> {
     let member = &run.0;
     if run_of(machine, member).as_ref() != Some(run) {
@@ -118,17 +120,17 @@ fn evict(machine: &Machine, run: &Run, reason: String) -> Result<()> {
     }
     let (container, state) = live(machine, member)?;
     if state.phase != Phase::Exited {
-        ensure!(state.phase == Phase::Running && !state.paused, "it is frozen, or being restored");
+        ensure!(state.phase == Phase::Running && !state.paused, "container is frozen or being restored");
         let cause = Cause { container: member.name.clone(), exit: lost(), reason: Some(reason.clone()) };
         if let Err(error) = note_cause(machine, &member.instance, &cause) {
-            tracing::warn!(instance = %member, "note why the container is killed: {error:#}");
+            tracing::warn!(instance = %member, "failed to record the eviction reason: {error:#}");
         }
         let init = container.init()?;
         container.kill_all()?;
         init.map(|init| init.wait(KILL_TIMEOUT)).transpose()?;
     }
-    tracing::warn!(instance = %member, "remove the files of the container: {reason}");
-    // The shim of a restored container has the files mounted, which would keep them on the disk.
+    tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
+    // A restored container's shim keeps the root filesystem mounted, which would pin the files on disk.
     container.release()?;
     Ok(remove_tree(&upper_dir(machine, member))?)
 }

@@ -1,6 +1,8 @@
-//! Turns an assigned task and its image into a bundle: everything that the container runtime needs to know.
+//! Builds the runtime bundle (OCI spec, layers, cgroup, mounts) for a container from its task assignment and
+//! image.
 //!
-//! Only the directories depend on the node. So the source and the target of a migration make the same container.
+//! Only directory paths depend on the node, so the source and target of a migration create identical
+//! containers.
 
 use super::Life;
 use super::sandbox::{behind_links, confine, id_map};
@@ -23,14 +25,14 @@ use dray_model::spec::{Container, HostPath, Resources};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-/// The period of processor quotas, in µs. This is the kernel's default.
+/// The period of CPU quotas, in µs. This is the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
 /// The node's init process for `init: true`, from Debian's package `tini`. Docker uses the same one.
 const HOST_INIT: &str = "/usr/bin/tini-static";
 /// Where a container sees its copy of [`HOST_INIT`].
 const CONTAINER_INIT: &str = "/.dray-init";
 
-/// Makes the bundle of one container from the unpacked layers of its image. `task` has only this container.
+/// Builds one container's bundle from its unpacked image layers. `task` must contain only this container.
 pub(super) async fn bundle(
     life: &Life,
     member: &Member,
@@ -49,7 +51,7 @@ pub(super) async fn bundle(
             container.user.clone().or_else(|| Some(image.user.clone()).filter(|user| !user.is_empty()));
         let mut mounts = open_volumes(machine, &own_id, &task, contents)?;
         mounts.extend(host_directories(machine, &container)?);
-        // Files come last, because they may lie in the other mounts.
+        // Mount secret and config files last, because they may be located inside the other mounts.
         let provided = secrets.provide(&fetched)?;
         mounts.extend(provided.mounts);
         let limits = limits(container.resources, machine.cpu_limit_millis());
@@ -100,22 +102,23 @@ fn add_init(overrides: &mut Overrides, contents: Contents) -> Result<SeedFile> {
     Ok(SeedFile { path: CONTAINER_INIT.into(), content: SeedContent::Executable(HOST_INIT.into()) })
 }
 
-/// The mounts of those directories of this node that a container uses.
+/// Validates a container's `hostPaths` against the directories that this node allows, and returns their bind
+/// mounts.
 fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Mount>> {
     let Config { host_paths, shared_paths, .. } = &machine.config;
     let mount = |wanted: &HostPath| {
         let (path, read_only) = (Path::new(&wanted.path), wanted.read_only);
         let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
-        let offer = offer.with_context(|| format!("this node doesn't offer {}", wanted.path))?;
+        let offer = offer.with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
         ensure!(
             offer.writable || read_only,
-            "this node offers {0} only for reading: say `readOnly: true`, or have its operator write \"{0}:rw\"",
+            "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator to configure \"{0}:rw\"",
             wanted.path
         );
-        ensure!(path.is_dir(), "this node has no directory {}", wanted.path);
+        ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
         if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path) {
             bail!(
-                "containers don't see what is mounted at {below}: offer that directory on its own, and unmount it here"
+                "submount {below} of the host path would not be visible in the container: allow it as a separate host path, and unmount it here"
             );
         }
         Ok(bind_shared(path, Path::new(&wanted.mount_path), read_only))
@@ -123,18 +126,18 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
     container.host_paths.iter().map(mount).collect()
 }
 
-/// A mount point below a directory (proc_pid_mountinfo(5)).
+/// Finds a mount point strictly below `dir` (proc_pid_mountinfo(5)).
 fn mounted_below<'m>(mountinfo: &'m str, dir: &Path) -> Option<&'m str> {
     let mut points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
     points.find(|point| Path::new(point).starts_with(dir) && Path::new(point) != dir)
 }
 
 fn image_config(machine: &Machine, image: Option<&ImageAssignment>) -> Result<ImageConfig> {
-    let image = image.context("the cluster has no such image")?;
+    let image = image.context("image not found in the cluster")?;
     Ok(machine.images.image(&image.digest.parse()?)?.config)
 }
 
-/// The signal by which an image wants its containers to be stopped, if it names one.
+/// The image's `StopSignal`, if it has one.
 pub(super) fn stop_signal(machine: &Machine, image: Option<&ImageAssignment>) -> Option<String> {
     image_config(machine, image).ok()?.stop_signal
 }
@@ -164,9 +167,10 @@ pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &Instanc
     }
 }
 
-/// Kubernetes' QoS order for the kernel's OOM killer: containers without a memory request go first, then those furthest above
-/// their request. The kernel adds each process's share of the memory, in thousandths. A container that can't exceed its request
-/// keeps zero, because a lower value takes a capability that not every node's root has.
+/// Ranks containers for the OOM killer like Kubernetes' QoS classes: those without a memory request are
+/// killed first, then those furthest above their request. The kernel adds each process's share of memory, in
+/// thousandths. A container that can't exceed its request gets zero, because a lower value needs a capability
+/// that root lacks on some nodes.
 fn oom_score_adj(Resources { requests, limits }: Resources, capacity_bytes: u64) -> i32 {
     let Some(request) = requests.memory.or(limits.memory) else { return 1000 };
     let reserved_permille =
@@ -178,16 +182,17 @@ fn oom_score_adj(Resources { requests, limits }: Resources, capacity_bytes: u64)
     }
 }
 
-/// The quota for so many thousandths of a CPU, or none.
+/// Converts a limit in millicores to a CPU quota. `None` means unlimited.
 pub(super) fn cpu_quota(millis: Option<u64>) -> CpuQuota {
-    // The kernel takes no quota below a millisecond.
+    // The kernel's minimum quota is 1 ms.
     CpuQuota {
         quota_us: millis.map(|millis| (millis * CPU_PERIOD_US / 1000).max(1000)),
         period_us: CPU_PERIOD_US,
     }
 }
 
-/// A container's CPU limit is cut down to its node's: cgroup v1 refuses a quota above the parent's.
+/// Converts resources to cgroup limits. The CPU limit is capped at the node's, because cgroup v1 rejects a
+/// quota above the parent's.
 pub(super) fn limits(Resources { requests, limits }: Resources, node_cpu_millis: Option<u64>) -> Limits {
     let some = |amount: u64| Some(amount).filter(|amount| *amount > 0);
     let (asked, most) = (Amounts::from(requests), Amounts::from(limits));
@@ -201,7 +206,8 @@ pub(super) fn limits(Resources { requests, limits }: Resources, node_cpu_millis:
     }
 }
 
-/// The files that every container gets, whatever its image has; but not over what is mounted there.
+/// Generates `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`. They replace the image's files, but are
+/// skipped where a mount covers them.
 fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Container) -> Vec<SeedFile> {
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let mut mounted = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path));
@@ -214,7 +220,8 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
     let mut seeds = vec![
         file("/etc/hostname", format!("{name}\n")),
         file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{name}\n")),
-        // An agent that is started anew answers after a second or two. For musl the time is that of all attempts together.
+        // DNS is down for a second or two while the agent restarts. musl treats the timeout as the total for
+        // all attempts.
         file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),
     ];
     seeds.retain(|seed| !container.files.iter().any(|file| seed.path.starts_with(&file.path)));

@@ -1,6 +1,8 @@
-//! Finds out from a container's image whether the container could start. A scheduler asks before it takes a manifest.
+//! Statically checks a container spec against its image for startup errors. A scheduler requests this before
+//! accepting a manifest.
 //!
-//! Nothing is run or mounted. Only what is certain to fail is refused: a command in a volume may be there or not.
+//! Nothing is run or mounted. Only certain failures are rejected: a command inside a volume, for example, may
+//! or may not exist.
 
 use super::bundle::overrides;
 use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, real_mount_point, used_ids};
@@ -19,10 +21,10 @@ use std::path::{Path, PathBuf};
 
 /// How much of a script the kernel reads to find its interpreter (execve(2)).
 const SCRIPT_HEAD_BYTES: u64 = 256;
-/// How many of an image's volumes are looked at.
+/// Maximum number of an image's `VOLUME` entries that are checked.
 const VOLUMES_NAMED: usize = 16;
 
-/// Looks at a container and at its image, which must be on this node.
+/// Checks a container spec against its image, which must be present on this node.
 pub(crate) fn check(
     machine: &Machine,
     container: &Container,
@@ -34,7 +36,7 @@ pub(crate) fn check(
     let limits = container.ulimits.nofile.zip(getrlimit(Resource::Nofile).maximum);
     found.warnings.extend(limits.filter(|(wanted, most)| wanted > most).map(|(wanted, most)| {
         let node = &machine.config.name;
-        format!("ulimits.nofile is {wanted}, but a process gets only {most} on {node}: raise LimitNOFILE of its agent")
+        format!("ulimits.nofile is {wanted}, but node {node} allows only {most}: raise LimitNOFILE for its agent")
     }));
     Ok(found)
 }
@@ -47,7 +49,7 @@ fn check_files(
     let mut own = confine(overrides(container, image, &"any-0@1".parse()?), container, files);
     // Mounts are checked below, each with its field.
     own.mounts.clear();
-    let process = build_spec(&Default::default(), &own)?.process().clone().context("there is no process")?;
+    let process = build_spec(&Default::default(), &own)?.process().clone().context("OCI spec has no process")?;
     let root = Root::new(container, files);
     let user = container.user.as_ref().unwrap_or(&image.user);
     let ids = id_map(0, Some(user), files)?;
@@ -66,11 +68,11 @@ fn check_files(
     let violations =
         problems.into_iter().filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
     let lacking = used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
-    let warning = lacking.map(|id| format!("{}; files of that id will belong to nobody", lacks(id)));
+    let warning = lacking.map(|id| format!("{}; files with that ID will be owned by nobody", lacks(id)));
     let unkept = image.volumes.iter().take(VOLUMES_NAMED).filter(|dir| root.real(dir.as_ref()).is_some());
-    let unkept = unkept.map(|dir| format!("the image keeps data in {dir:?} (VOLUME), which is lost at each restart: mount a volume or a tmpfs there"));
+    let unkept = unkept.map(|dir| format!("the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume or a tmpfs there"));
     let signal = image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {
-        format!("the image's StopSignal {name:?} is not a signal, so SIGTERM is sent unless `stopSignal` names another")
+        format!("the image's StopSignal {name:?} is not a valid signal, so SIGTERM is sent unless `stopSignal` is set")
     });
     Ok(CheckContainerResponse {
         violations: violations.collect(),
@@ -78,7 +80,7 @@ fn check_files(
     })
 }
 
-/// The directories that a container mounts, each with its field.
+/// A container's mount paths, each with the manifest field that sets it.
 fn mounted_directories(container: &Container) -> impl Iterator<Item = (String, &String)> {
     let lists: [(_, Vec<_>); 3] = [
         ("volumes", container.volumes.iter().map(|volume| &volume.mount_path).collect()),
@@ -90,10 +92,10 @@ fn mounted_directories(container: &Container) -> impl Iterator<Item = (String, &
     })
 }
 
-/// A container's files, as far as its image tells.
+/// A container's root filesystem, as far as it can be predicted from the image.
 struct Root<'a> {
     files: Files<'a>,
-    /// The mount points. What is below them is unknown.
+    /// Mount points, whose contents are unknown.
     covered: Vec<PathBuf>,
 }
 
@@ -106,7 +108,7 @@ impl<'a> Root<'a> {
         Root { files, covered: own.chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect() }
     }
 
-    /// Where a path leads in the image. `None` if it leads into a mount.
+    /// Resolves a path through the image's symlinks. Returns `None` if the path leads into a mount.
     fn real(&self, path: &Path) -> Option<PathBuf> {
         Some(self.files.resolve(path, &self.covered))
             .filter(|real| !self.covered.iter().any(|dir| real.starts_with(dir)))
@@ -114,13 +116,13 @@ impl<'a> Root<'a> {
 
     fn command_problem(&self, process: &ProcessSpec) -> Option<String> {
         let Some(name) = process.args().iter().flatten().next().filter(|name| !name.is_empty()) else {
-            return Some("no command: the image names none, so set `command`".into());
+            return Some("no command specified, and the image has no default: set `command`".into());
         };
         let mut problem = format!(
             "command not found in image: {name}; {}",
             match name.contains(' ') {
-                true => "write each word as an item of its own, or use [sh, -c, \"...\"]",
-                false => "give the path of a program that the image has",
+                true => "write each argument as a separate list item, or use [sh, -c, \"...\"]",
+                false => "specify the path of an executable in the image",
             }
         );
         for candidate in command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
@@ -143,8 +145,8 @@ impl<'a> Root<'a> {
     fn program_problem(&self, path: &Path, process: &ProcessSpec) -> Option<String> {
         let is_no_init = |arg: &String| ["--user", "--version", "--help", "--test"].contains(&arg.as_str());
         if path.ends_with("lib/systemd/systemd") && !process.args().iter().flatten().any(is_no_init) {
-            return Some("systemd can't be the first process, because a container may neither mount nor make cgroups: \
-                set `command` to the service's own program, and give each service a container".into());
+            return Some("systemd can't run as PID 1, because containers may not mount filesystems or create cgroups: \
+            set `command` to the service's binary, and run each service in its own container".into());
         }
         let missing = missing_file_capabilities(&self.files.open(path)?, process).join(", ");
         if !missing.is_empty() {
@@ -158,7 +160,7 @@ impl<'a> Root<'a> {
         let interpreter = interpreter(&head)?;
         let is_missing = self.files.metadata(&self.real(&process.cwd().join(interpreter))?).is_none();
         let advice = if interpreter.ends_with('\r') {
-            "save the script with Unix line ends"
+            "save the script with Unix line endings"
         } else {
             "change the `#!` line"
         };
@@ -178,7 +180,7 @@ impl<'a> Root<'a> {
                 .find(|id| !ids.has(*id))
                 .map(|id| format!("{}; choose another user", lacks(id))),
             Err(unknown) => {
-                Some(format!("{unknown}; use a name that the image knows, or numbers such as \"1000:1000\""))
+                Some(format!("{unknown}; use a name defined in the image, or numeric IDs such as \"1000:1000\""))
             }
         })
     }
@@ -187,7 +189,7 @@ impl<'a> Root<'a> {
         let real = real_mount_point(self.files, dir, all);
         if is_reserved(&real) {
             return Some(format!(
-                "a link in the image leads to {}, where nothing may be mounted",
+                "a symlink in the image resolves to {}, where mounts are not allowed",
                 real.display()
             ));
         }
@@ -196,13 +198,13 @@ impl<'a> Root<'a> {
     }
 }
 
-/// Why there can be no directory at a path.
+/// Returns an error message if `dir` or one of its ancestors is a non-directory in the image.
 fn file_in_the_way(files: Files<'_>, dir: &Path) -> Option<String> {
     let file = dir.ancestors().find(|path| files.metadata(path).is_some_and(|found| !found.is_dir()))?;
     Some(format!("{} is a file in the image: choose a directory", file.display()))
 }
 
-/// The program that the first line of a script names.
+/// Parses the interpreter from a script's shebang line.
 fn interpreter(head: &[u8]) -> Option<&str> {
     let line = head.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
     str::from_utf8(line).ok()?.split([' ', '\t', '\0']).find(|word| !word.is_empty())
@@ -210,7 +212,7 @@ fn interpreter(head: &[u8]) -> Option<&str> {
 
 fn lacks(id: u32) -> String {
     format!(
-        "the container can't have the id {id}: it has up to {} ids above 65535, in place of those from 61100 on",
+        "ID {id} can't be mapped into the container: up to {} IDs above 65535 are supported, and they replace the IDs from 61100 up",
         IdMap::HIGH_MAX
     )
 }
@@ -273,7 +275,7 @@ mod tests {
             ),
             (json!({"command": ["/etc/passwd"]}), "command: command is not executable"),
             (json!({"command": ["windows"]}), "command: the interpreter \"/bin/sh\\r\""),
-            (json!({"command": ["init"]}), "command: systemd can't be the first process"),
+            (json!({"command": ["init"]}), "command: systemd can't run as PID 1"),
             (
                 json!({"command": ["ping"]}),
                 "command: /usr/bin/ping has file capabilities that the container lacks: add NET_RAW",
@@ -281,12 +283,12 @@ mod tests {
             (json!({"command": ["ping"], "securityContext": {"capabilities": {"add": ["NET_RAW"]}}}), ""),
             (
                 json!({"command": ["sh"], "tmpfs": [{"mountPath": "/trap/net"}]}),
-                "tmpfs[0].mountPath: a link in the image leads to /proc/sys/net",
+                "tmpfs[0].mountPath: a symlink in the image resolves to /proc/sys/net",
             ),
             (json!({"command": ["tool"], "volumes": volume("/usr/local")}), ""),
             (json!({"command": ["sh"], "user": "web"}), "user: user not found"),
             (json!({"command": ["sh"], "user": "app:web"}), "user: group not found"),
-            (json!({"command": ["sh"], "user": "61100"}), "user: the container can't have the id 61100"),
+            (json!({"command": ["sh"], "user": "61100"}), "user: ID 61100 can't be mapped into the container"),
             (json!({"command": ["sh"], "user": "web", "volumes": volume("/etc")}), ""),
             (json!({"command": ["sh"], "workingDir": "/bin/sh/x"}), "workingDir: /usr/bin/sh is a file"),
             (
@@ -306,7 +308,7 @@ mod tests {
                 .concat();
             assert!(
                 said.starts_with(expected) && said.is_empty() == expected.is_empty(),
-                "{said:?}, not {expected:?}"
+                "got {said:?}, expected {expected:?}"
             );
         }
     }

@@ -1,9 +1,12 @@
-//! The life of a task with several containers. For the node task it is one instance, which lives as long as its main container.
+//! Lifecycle of a multi-container task. The node actor sees it as one instance that lives as long as its main
+//! container.
 //!
 //! ```text
-//! main container made, waits -> init containers, one by one -> other companions start -> main container starts
-//! main container exits -> it restarts beside the sidecars (`restart`); or they are stopped, and the task has ended
-//! a sidecar exits -> it restarts, or is done, and the task runs on; or the main container is stopped, with the sidecar as the cause
+//! main container is created -> init containers run in order -> sidecars start -> main container starts
+//! main container exits -> it restarts beside the sidecars (`restart`); or they are stopped and the task
+//! exits
+//! sidecar exits -> it restarts or finishes while the task runs on; or the task is stopped, with the sidecar
+//! as the cause
 //! ```
 
 use super::sandbox::used_ids;
@@ -32,14 +35,14 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, oneshot};
 
-/// How long a killed container may take to end.
+/// Timeout for a killed container to exit.
 pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes the bundles of several containers share what they are to share.
+/// Configures the bundles of a multi-container task to share the main container's namespaces.
 pub(super) fn join(plans: &mut [Plan], template: &Template) -> Result<()> {
-    let (main, others) = plans.split_first_mut().context("the task has no container")?;
+    let (main, others) = plans.split_first_mut().context("task has no containers")?;
     main.bundle.role = Role::Main;
-    // There is one user namespace, which needs the ids of all images.
+    // The containers share one user namespace, which must map the IDs of all their images.
     for Plan { bundle, .. } in others.iter() {
         let ids = used_ids(bundle.user.as_deref(), Files::new(&bundle.layers))?;
         main.bundle.idmap = main.bundle.idmap.map(|map| map.with_high(ids));
@@ -53,7 +56,8 @@ pub(super) fn join(plans: &mut [Plan], template: &Template) -> Result<()> {
     Ok(())
 }
 
-/// Runs the init containers to their ends, and starts the other companions. If an init container fails, the error is a [`Cause`].
+/// Runs the init containers to completion, then starts the sidecars. If an init container fails, the error is
+/// a [`Cause`].
 pub(super) async fn start(life: &Life, task: &TaskAssignment, mut plans: Vec<Plan>) -> Result<()> {
     plans.sort_by_key(|plan| !plan.is_init);
     for plan in plans {
@@ -81,16 +85,18 @@ async fn start_one(life: &Life, task: &TaskAssignment, plan: Plan) -> Result<()>
     }
 }
 
-/// Waits until an init container has ended, or until an awaited container is ready. `own` has only this container.
+/// Waits for an init container to exit, or for a sidecar that others depend on to become ready. `own` must
+/// contain only this container.
 async fn wait_for(life: &Life, member: Member, container: &Container, own: &TaskAssignment) -> Result<()> {
     let (id, is_init) = (member.instance.clone(), own.template.container().is_init);
     life.node.tell(Message::Containers(id.clone())).await;
     let (tell, ended) = oneshot::channel();
     listen(member.clone(), container, Run::now(life, &member)?, |_, ended| drop(tell.send(ended)))?;
-    // A task that is starting doesn't move, so the probe needn't take turns with a move.
+    // A starting task can't migrate, so the probe needs no mutual exclusion with migrations.
     let examiner = Examiner::new(&life.machine, &life.node, &Turns::default());
     let (exit, reason) = tokio::select! {
-        // A question under way ends when it is dropped. The container's end is watched again when the task runs.
+        // Cancel-safe: dropping the future aborts a running probe. The container is watched again once the
+        // task runs.
         ready = until_ready(&examiner, &member, own), if !is_init => return ready,
         ended = ended => ended?,
     };
@@ -98,7 +104,7 @@ async fn wait_for(life: &Life, member: Member, container: &Container, own: &Task
         if exit.success() && is_init {
             return member.note_finished(machine, &Finished { exit, restart: None });
         }
-        anyhow::ensure!(!exit.success(), "has ended before it was ready");
+        anyhow::ensure!(!exit.success(), "exited before becoming ready");
         let cause =
             cause(machine, &member.instance).unwrap_or(Cause { container: member.name, exit, reason });
         note_cause(machine, &member.instance, &cause)?;
@@ -108,13 +114,14 @@ async fn wait_for(life: &Life, member: Member, container: &Container, own: &Task
     life.make(&id, note).await
 }
 
-/// Watches all companions that haven't finished.
+/// Starts watching all secondary containers of an instance that haven't finished.
 pub(crate) fn watch_companions(life: &Life, id: &InstanceId) -> Result<()> {
     for member in active(&life.machine, id)?.into_iter().skip(1) {
         match life.machine.runtime.adopt(&runtime_id(&member))? {
             Adopted::Live(container, state) => {
                 watch_companion(life, member, &container)?;
-                // An earlier agent has died during this sidecar's restart. The exit leads to another one.
+                // A previous agent process died while restarting this sidecar. Killing it triggers another
+                // restart.
                 if state.phase == Phase::Created {
                     container.kill_all()?;
                 }
@@ -131,7 +138,7 @@ pub(crate) fn watch_companions(life: &Life, id: &InstanceId) -> Result<()> {
     Ok(())
 }
 
-/// Watches a companion until it has ended. The receiver hears everything else that its shim says.
+/// Watches a secondary container until it exits. The returned receiver gets all other events from its shim.
 pub(crate) fn watch_companion(
     life: &Life,
     member: Member,
@@ -141,15 +148,15 @@ pub(crate) fn watch_companion(
     listen(member, container, run, Run::companion_ended)
 }
 
-/// Kills the companions of a main container that doesn't run.
+/// Kills the secondary containers of an instance whose main container is not running.
 pub(crate) fn kill_companions(machine: &Machine, id: &InstanceId) {
     let kill = |member: &Member| Ok(machine.cgroups.instance(&runtime_id(member)).kill_all()?);
     if let Err(error) = active(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill)) {
-        tracing::warn!(instance = %id, "kill the task's other containers: {error:#}");
+        tracing::warn!(instance = %id, "failed to kill the task's secondary containers: {error:#}");
     }
 }
 
-/// Gives sidecars that have outlived their main container the grace period, if their task is being stopped.
+/// Gracefully stops sidecars that outlived their main container, if their task is being stopped.
 pub(super) async fn stop_survivors(life: &Life, id: &InstanceId) -> Result<()> {
     let is_stopped = life.node.task(id).is_ok_and(|task| task.desired == Desired::Stop);
     if life.survivors.take(id).is_some() && is_stopped {
@@ -159,12 +166,13 @@ pub(super) async fn stop_survivors(life: &Life, id: &InstanceId) -> Result<()> {
     Ok(())
 }
 
-/// How a task has ended: as the companion that has ended it, or else as its main container.
+/// A task's exit status: that of the container recorded as the cause, or else that of the main container.
 pub(crate) fn task_exit(machine: &Machine, id: &InstanceId, main: Ended) -> Ended {
     cause(machine, id).map_or(main, |cause| (cause.exit, Some(cause.to_string())))
 }
 
-/// Updates what the node task knows of a task's several containers.
+/// Refreshes the container statuses and pending sidecar actions in the node actor's view of a multi-container
+/// instance.
 pub(crate) fn see_containers(machine: &Machine, id: &InstanceId, instance: &mut Instance) {
     instance.see_containers(statuses(machine, id));
     let need = |(member, status): (Member, &ContainerStatus)| {
@@ -179,7 +187,7 @@ pub(crate) fn see_containers(machine: &Machine, id: &InstanceId, instance: &mut 
     instance.sidecar_needs = all.skip(1).filter_map(need).collect();
 }
 
-/// The state of each container by the records of the shims. Empty for a task with one container.
+/// Reads each container's status from its shim's state file. Empty for a single-container task.
 fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
     let status = |member: Member| {
         let state = recorded(machine, &member);
@@ -190,7 +198,7 @@ fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
             .is_some_and(|state| matches!(state.phase, Phase::Running | Phase::Restoring) && is_there(state));
         let ready =
             running && recall(machine, &member).is_some_and(|known| known.standing == Standing::Ready);
-        // A main container that was killed after a failed init container has never run.
+        // A main container that was killed because an init container failed has never run.
         let has_run = |state: &State| state.started_at_ms.is_some() || cause(machine, id).is_none();
         let finished = member.finished(machine).map(|finished| finished.exit);
         let last_exit = finished.or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
@@ -203,14 +211,15 @@ fn recorded(machine: &Machine, id: &impl ContainerName) -> Option<State> {
     machine.runtime.last_state(&runtime_id(id)).ok()?
 }
 
-/// One run of a container, as a watching thread knows it. After a restart the container has the same name again; a thread that
-/// is late must leave that one alone.
+/// One run of a container, as seen by its watcher thread. A restarted container reuses the name, so a late
+/// watcher must check that its run is still current.
 pub(super) struct Run {
     life: Life,
     member: Member,
     id: InstanceId,
     has_companions: bool,
-    /// The container's shim, if the task has several containers and this one has a record.
+    /// The shim process that identifies this run. `None` in a single-container task, or if the container has
+    /// no state file.
     shim: Option<ProcessId>,
 }
 
@@ -243,7 +252,8 @@ impl Run {
         }
     }
 
-    /// Tells the node task that the task has all of its memory, unless one of several containers still lacks some.
+    /// Reports to the node actor that post-copy is complete, unless another container of the task is still
+    /// missing pages.
     pub(super) fn tell_filled(&self) {
         let machine = &self.life.machine;
         let is_filled = |member: &Member| {
@@ -254,12 +264,12 @@ impl Run {
         }
     }
 
-    /// Stops the companions of a main container that has ended, and waits for their ends.
+    /// Stops the secondary containers after the main container has exited, and waits for them to exit.
     fn stop_companions(&self) {
         if self.is_current()
             && let Err(error) = active(&self.life.machine, &self.id).and_then(|all| self.stop(&all[1..]))
         {
-            tracing::warn!(instance = %self.id, "stop the task's other containers: {error:#}");
+            tracing::warn!(instance = %self.id, "failed to stop the task's secondary containers: {error:#}");
             kill_companions(&self.life.machine, &self.id);
         }
     }
@@ -280,12 +290,12 @@ impl Run {
         });
     }
 
-    /// Records that the task runs on without the sidecar, or ends the task.
+    /// Handles a sidecar's exit: records that the task continues without it, or stops the task.
     pub(super) fn sidecar_exited(&self, exited: SidecarExit) {
         let task =
             self.life.node.task(&self.id).ok().filter(|_| cause(&self.life.machine, &self.id).is_none());
         let handled = match task.and_then(|task| after_exit(&task.template, &exited)) {
-            // Without the record nobody would restart the sidecar, so the whole task restarts.
+            // Without the exit record the sidecar would never restart, so restart the whole task instead.
             Some(finished) => {
                 self.run_on(&finished).or_else(|error| self.end_task(exited.cause).and(Err(error)))
             }
@@ -299,7 +309,7 @@ impl Run {
     fn run_on(&self, finished: &Finished) -> Result<()> {
         let machine = &self.life.machine;
         if self.shim.is_none() {
-            // A restart has removed the old container, and failed to create the new one.
+            // A restart removed the old container but failed to create the new one.
             private_dir(&machine.runtime.instance_dir(&runtime_id(&self.member)))?;
         }
         self.member.note_finished(machine, finished)?;
@@ -313,14 +323,16 @@ impl Run {
         let Some(main) = recorded(machine, &self.id).filter(|main| main.exit.is_none()) else {
             return Ok(());
         };
-        // If processes are shared, an init that ends kills the companions before its own end is known. It has no namespaces by then.
+        // With a shared PID namespace, an exiting init kills the sidecars before its own exit is visible. Its
+        // namespaces are gone by then.
         let main_lives =
             main.init.and_then(|init| Process::open(init).ok()?).is_some_and(|init| init.network().is_ok());
         let noted = if main_lives { note_cause(machine, &self.id, &cause) } else { Ok(()) };
         self.stop(&[Member::main(&self.id)]).and(noted)
     }
 
-    /// Asks containers to end, and kills them after the grace period. A task that isn't this node's gets no grace.
+    /// Sends containers their stop signal and kills them after the grace period. A task no longer assigned to
+    /// this node gets no grace period.
     pub(super) fn stop(&self, members: &[Member]) -> Result<()> {
         let (machine, task) = (&self.life.machine, self.life.node.task(&self.id).ok());
         let deadline = Instant::now()
@@ -334,7 +346,7 @@ impl Run {
             if let Some((_, own)) =
                 task.as_ref().and_then(|task| Member::named(&self.id, task, &member.name).ok())
             {
-                // The container may have ended just now. Otherwise it is killed below.
+                // Signaling fails if the container has just exited. Otherwise it is killed below.
                 let _ended = container.signal(choose_signal(
                     machine,
                     own.template.stop_signal.clone(),
@@ -348,13 +360,13 @@ impl Run {
                 container.kill_all()?;
                 init.wait(KILL_TIMEOUT)?;
             }
-            // A shim records an exit before it answers.
+            // A shim records the exit before it responds, so this request waits for the record.
             let _removed = container.status();
         }
         Ok(())
     }
 
-    /// Whether the task has several containers, and this run is still the container's present one.
+    /// Whether the task is multi-container and the container has not been replaced since this run started.
     fn is_current(&self) -> bool {
         self.has_companions && recorded(&self.life.machine, &self.member).map(|state| state.shim) == self.shim
     }

@@ -1,4 +1,5 @@
-//! Until when a container may run without a leader. The container's shim is told, and freezes it at that moment.
+//! Container leases: how long a container may run without leader contact. The shim freezes the container when
+//! its lease expires.
 
 use super::Life;
 use crate::instance::{Member, active, runtime_id};
@@ -7,17 +8,17 @@ use container_runtime::Adopted;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 
-/// Until when a task may run, in boot milliseconds. `None` means for ever: the task never restarts on another node.
-/// If the lease has ended, this waits a while for a new one.
+/// Returns a task's lease expiry in milliseconds since boot, or `None` if the task needs no lease because it
+/// never restarts on another node. If the lease has expired, waits briefly for a renewal.
 pub(crate) async fn lease(life: &Life, task: &TaskAssignment) -> Result<Option<u64>> {
     if !task.on_node_loss.is_leased() {
         return Ok(None);
     }
     let lease = life.contact.lease().await;
-    Ok(Some(lease.context("this node hasn't heard from a scheduler for too long")?))
+    Ok(Some(lease.context("node lease expired: no recent contact with a scheduler")?))
 }
 
-/// Tells the end of the lease to an instance's shim.
+/// Sends the current lease expiry to the shims of an instance.
 pub(crate) async fn renew(life: Life, id: InstanceId) {
     let (name, contact) = (id.clone(), life.contact.clone());
     let renewed = life.machine.blocking(move |machine| {
@@ -27,11 +28,11 @@ pub(crate) async fn renew(life: Life, id: InstanceId) {
             }
             Ok(())
         };
-        // One shim that fails must not cost the others their lease.
+        // Renew all leases before checking for errors, so that one failing shim doesn't affect the others.
         let renewed: Vec<Result<()>> = active(machine, &name)?.iter().map(renew).collect();
         renewed.into_iter().collect::<Result<()>>()
     });
     if let Err(error) = renewed.await {
-        tracing::debug!(instance = %id, "renew the lease: {error:#}");
+        tracing::debug!(instance = %id, "failed to renew lease: {error:#}");
     }
 }

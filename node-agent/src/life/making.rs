@@ -1,7 +1,7 @@
-//! Keeps count of the threads that make something for an instance.
+//! Tracks the blocking threads that create resources for an instance.
 //!
-//! A thread can't be cancelled. It goes on when nobody waits for it any more, and could make files anew that have
-//! just been removed. So an instance is removed only after all its threads have ended.
+//! A thread can't be cancelled. It keeps running after its caller has gone, and could recreate files that
+//! were just removed. So an instance is removed only after all its threads have finished.
 
 use crate::instance::Registry;
 use dray_model::ids::InstanceId;
@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 impl Registry<TaskTracker> {
-    /// Begins a thread for an instance.
+    /// Spawns a blocking thread that is tracked for an instance.
     pub(crate) fn begin<T: Send + 'static>(
         &self,
         id: &InstanceId,
@@ -18,9 +18,9 @@ impl Registry<TaskTracker> {
         self.lock().entry(id.clone()).or_default().spawn_blocking(work)
     }
 
-    /// Waits until all threads of an instance have ended.
+    /// Waits for all tracked threads of an instance to finish.
     pub(crate) async fn ended(&self, id: &InstanceId) {
-        // The entry stays until they have ended, because this wait may be cancelled.
+        // Keep the entry until the threads have finished, because this wait may be cancelled.
         let Some(threads) = self.edit(id, |threads| threads.clone()) else { return };
         threads.close();
         threads.wait().await;

@@ -1,4 +1,4 @@
-//! Connects containers, and keeps the packets for a restored container until it runs.
+//! Sets up container networking, and buffers a restored container's packets until it resumes.
 
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
@@ -7,7 +7,7 @@ use container_runtime::{Container, Process};
 use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
 
-/// The packets of a container that has been restored and doesn't run yet.
+/// The buffered packets of a container that is restored but not yet resumed.
 #[derive(Debug)]
 pub(crate) struct Packets {
     /// Packets that were sent to the container.
@@ -18,29 +18,30 @@ pub(crate) struct Packets {
     pub(crate) frozen_us: u64,
 }
 
-/// Sends the packets that were kept for a task to the node that has it, because the task doesn't come here.
+/// Forwards a task's buffered packets to the node that runs it, after its migration to this node was aborted.
 pub(crate) async fn give_back(machine: &Machine, hold: Incoming) -> Result<()> {
     machine.network()?.release_to_tunnel(hold).await?;
     Ok(())
 }
 
-/// The first process of a container.
+/// Opens a container's init process (PID 1).
 pub(crate) async fn init_of(machine: &Machine, container: &Container) -> Result<Process> {
     let container = container.clone();
-    machine.blocking(move |_| container.init()?.context("the container's init is gone")).await
+    machine.blocking(move |_| container.init()?.context("the container's init process has exited")).await
 }
 
-/// Connects the network namespace of a process, and gives it the task's address. A shield lets no packet through yet.
+/// Attaches the network namespace of `init` to the bridge and assigns the task's IP. Traffic stays blocked
+/// until the ingress block is lifted.
 pub(crate) async fn connect(machine: &Machine, id: &InstanceId, ip: Ipv4Addr, init: &Process) -> Result<()> {
-    let namespace = NetNs::from(init.network().context("open its network namespace")?);
+    let namespace = NetNs::from(init.network().context("failed to open the container's network namespace")?);
     let spec = VethSpec { instance: &id.to_string(), address: ip };
-    machine.network()?.ensure_veth(&spec, &namespace).await.context("make its network")
+    machine.network()?.ensure_veth(&spec, &namespace).await.context("failed to create the container's veth pair")
 }
 
-/// Lets every user of a container send pings. Without that a container does as well as it can.
+/// Allows unprivileged ping for all users in a container. Best effort: failures are only logged.
 pub(crate) async fn let_ping(machine: &Machine, init: Process) {
     let pid = init.pid();
     if let Err(error) = machine.blocking(move |_| Ok(container_network::let_ping(init)?)).await {
-        tracing::debug!(pid, "let a container send pings: {error:#}");
+        tracing::debug!(pid, "failed to allow unprivileged ping in the container: {error:#}");
     }
 }

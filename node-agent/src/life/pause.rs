@@ -1,8 +1,9 @@
-//! Freezes a container because a user has paused its task, and thaws it again.
+//! Freezes and thaws a task's containers when a user pauses or unpauses the task.
 //!
-//! The shim keeps the container frozen whatever becomes of the lease or of this agent. It does the same for a move. A file beside
-//! the shim, the *mark*, tells a restarted agent which of both it finds. The mark is made before the freeze, and removed after the
-//! thaw. Of several containers, the main one is frozen first and thawed last.
+//! The shim keeps a paused container frozen regardless of its lease or of this agent, as it does during a
+//! migration. A marker file in the shim's run directory lets a restarted agent distinguish the two cases. The
+//! marker is created before the freeze and removed after the thaw. The main container is frozen first and
+//! thawed last.
 
 use crate::instance::{UnlimitedIo, active, live, runtime_id};
 use crate::machine::Machine;
@@ -14,30 +15,32 @@ use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How long the agent waits before it tries again to freeze or to thaw a container.
+/// Delay before retrying a failed pause or unpause.
 const PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Freezes a container, and tells what came of it.
+/// Pauses an instance and returns the outcome as an event.
 pub(crate) async fn pause(machine: &Machine, id: &InstanceId) -> Event {
     change(machine, id, ensure_paused).await
 }
 
-/// Thaws a paused container, and tells what came of it.
+/// Unpauses an instance and returns the outcome as an event.
 pub(crate) async fn unpause(machine: &Machine, id: &InstanceId) -> Event {
     change(machine, id, ensure_unpaused).await
 }
 
-/// Whether a container that an earlier agent has left is paused. `is_held` is whether its shim keeps it frozen.
+/// Recovers an instance's pause state after an agent restart, and returns whether it is paused. `is_held` is
+/// whether its shim keeps it frozen.
 pub(crate) fn recall_pause(machine: &Machine, id: &InstanceId, is_held: bool) -> bool {
     if !is_held {
-        // There is a mark only if the earlier agent ended between the two steps.
+        // A stale marker exists only if the previous agent exited between updating the marker and the
+        // freezer.
         let _ = std::fs::remove_file(mark(machine, id));
     }
-    // The earlier agent may have frozen only some of the task's containers.
+    // The previous agent may have frozen only some of the task's containers.
     if mark(machine, id).exists()
         && let Err(error) = freeze_all(machine, id)
     {
-        tracing::warn!(instance = %id, "pause the task's other containers: {error:#}");
+        tracing::warn!(instance = %id, "failed to pause the task's remaining containers: {error:#}");
     }
     mark(machine, id).exists()
 }
@@ -58,13 +61,13 @@ async fn change(
 }
 
 fn ensure_paused(machine: &Machine, id: &InstanceId) -> Result<()> {
-    std::fs::write(mark(machine, id), "").context("mark the container as paused")?;
+    std::fs::write(mark(machine, id), "").context("failed to write the pause marker")?;
     let frozen = freeze_all(machine, id);
     if frozen.is_err() {
         // Some of the processes may be frozen.
         ensure_unpaused(machine, id)?;
     }
-    frozen.context("pause the container")
+    frozen.context("failed to pause the container")
 }
 
 fn freeze_all(machine: &Machine, id: &InstanceId) -> Result<()> {
@@ -79,11 +82,11 @@ fn freeze_all(machine: &Machine, id: &InstanceId) -> Result<()> {
 pub(super) fn ensure_unpaused(machine: &Machine, id: &InstanceId) -> Result<()> {
     let mark = mark(machine, id);
     let Ok(since) = mark.metadata().and_then(|mark| mark.modified()) else { return Ok(()) };
-    resume(machine, id).context("unpause the container")?;
+    resume(machine, id).context("failed to unpause the container")?;
     for member in active(machine, id)? {
         probe::extend_start(machine, &member, since.elapsed().unwrap_or_default());
     }
-    std::fs::remove_file(&mark).with_context(|| format!("remove {}", mark.display()))
+    std::fs::remove_file(&mark).with_context(|| format!("failed to remove {}", mark.display()))
 }
 
 fn mark(machine: &Machine, id: &InstanceId) -> PathBuf {

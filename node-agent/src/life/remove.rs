@@ -17,19 +17,19 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::path::Path;
 use std::time::Duration;
 
-/// What becomes of the things that can outlive a container.
+/// Whether to keep an instance's logs and volumes when its containers are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rest {
-    /// The log is kept as that of the run before, and the volumes stay mounted.
+    /// Keep the current log as the previous run's log, and leave the volumes mounted.
     Keep,
-    /// The logs are removed, too, and the volumes are no longer in use.
+    /// Delete the logs and release the volumes.
     Discard,
 }
 
-/// The pause before a removal that has failed is tried again.
+/// Delay before retrying a failed removal.
 const REMOVE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Removes everything that there is of an instance.
+/// Removes an instance completely and returns the outcome as an event.
 pub(crate) async fn remove(life: &Life, id: &InstanceId) -> Event {
     let cleared = async {
         failpoint::reach(&life.machine.config.name, "removing").await?;
@@ -39,23 +39,24 @@ pub(crate) async fn remove(life: &Life, id: &InstanceId) -> Event {
     match cleared.await {
         Ok(()) => Event::Removed,
         Err(error) => {
-            tracing::error!(instance = %id, "remove the instance: {error:#}");
+            tracing::error!(instance = %id, "failed to remove instance: {error:#}");
             tokio::time::sleep(REMOVE_RETRY_PAUSE).await;
             Event::RemoveFailed { message: format!("{error:#}") }
         }
     }
 }
 
-/// Removes what there is of an instance, if there is anything. `rest` says what becomes of its logs and volumes.
+/// Removes an instance's containers and network, if they exist. `rest` selects whether logs and volumes are
+/// kept.
 pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()> {
-    // If a CRIU holds the container's processes for a move, it must let go first.
+    // If CRIU has seized the container's processes for a migration, it must release them first.
     send::kill(&life.source, id).await?;
     life.making.ended(id).await;
     life.survivors.take(id);
     let (name, secrets) = (id.clone(), life.secrets.clone());
     life.machine
         .blocking(move |machine| {
-            // The main container goes last: the next agent finds the others by it.
+            // Delete the main container last: a restarted agent finds the others through it.
             members(machine, &name)?.iter().rev().try_for_each(|member| delete(machine, member, rest))?;
             if rest == Rest::Discard {
                 secrets.forget(&name)?;
@@ -65,13 +66,13 @@ pub(crate) async fn clear(life: &Life, id: &InstanceId, rest: Rest) -> Result<()
             Ok(())
         })
         .await
-        .context("delete the container")?;
+        .context("failed to delete the container")?;
     if let Ok(network) = life.machine.network() {
-        network.delete_veth(&id.to_string()).await.context("delete its network")?;
+        network.delete_veth(&id.to_string()).await.context("failed to delete the container's veth pair")?;
         if let Some(packets) = life.packets.take(id) {
             give_back(&life.machine, packets.incoming)
                 .await
-                .context("send on the packets that were kept for it")?;
+                .context("failed to forward the container's buffered packets")?;
         }
     }
     Ok(())
@@ -90,13 +91,13 @@ pub(super) fn delete(machine: &Machine, member: &Member, rest: Rest) -> Result<(
     Ok(remove_tree(&dump_dir(machine, member))?)
 }
 
-/// Makes a log the previous one. There is no moment without a previous log: the older one changes places with it, and is removed
-/// with the container.
+/// Makes the current log the previous log. The two directories are swapped atomically, so a previous log
+/// always exists. The older log is then removed with the container.
 fn keep_log(current: &Path, previous: &Path) -> Result<()> {
     if !previous.exists() {
         return Ok(std::fs::rename(current, previous)?);
     }
-    // Whoever follows the log must not find the older one in its place.
+    // Rename first, so that a client following the log doesn't find the older log at the current path.
     let aside = current.with_extension("ended");
     std::fs::rename(current, &aside)?;
     Ok(renameat_with(CWD, &aside, CWD, previous, RenameFlags::EXCHANGE)?)

@@ -21,10 +21,11 @@ use dray_model::ids::InstanceId;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The pause before a sidecar is tried again after an error.
+/// Delay before retrying a failed sidecar stop or restart.
 const SIDECAR_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// A sidecar in whose namespaces the main container can restart. `None`: the whole task must restart.
+/// Finds a running sidecar whose namespaces the restarted main container can join. `None` means that the
+/// whole task must restart.
 pub(super) async fn surviving_sidecar(life: &Life, id: &InstanceId) -> Result<Option<Member>> {
     if !life.survivors.lock().contains_key(id) {
         return Ok(None);
@@ -42,7 +43,7 @@ pub(super) async fn surviving_sidecar(life: &Life, id: &InstanceId) -> Result<Op
     life.machine.blocking(find).await
 }
 
-/// Replaces the main container. Its exit is reported only after `told` has come.
+/// Replaces the main container. The new container's exit is not reported until `told` fires.
 pub(super) async fn restart_main(
     life: &Life,
     sidecar: &Member,
@@ -64,7 +65,7 @@ pub(crate) async fn stop_sidecar(life: &Life, id: &InstanceId, name: &str) {
     let stop = async {
         let (member, _) = Member::named(id, &life.node.task(id)?, name)?;
         let run = Run::now(life, &member)?;
-        // Not `make`: a removal mustn't wait for the grace period.
+        // Don't use `make`: removing the instance must not wait for the grace period.
         life.machine.blocking(move |_| run.stop(&[member])).await
     };
     if let Err(error) = stop.await {
@@ -79,7 +80,7 @@ pub(crate) async fn restart_sidecar(life: &Life, id: &InstanceId, task: &TaskAss
     let Some(backoff) = member.finished(&life.machine).and_then(|finished| finished.restart) else { return };
     let restart = async {
         let plans = plans(life, id, task, Contents::InUse).await?;
-        let plan = plans.into_iter().find(|plan| plan.member == member).context("no such container")?;
+        let plan = plans.into_iter().find(|plan| plan.member == member).context("container not found")?;
         let container = replace(life, task, plan).await?;
         probe::admit_one(&life.machine, &member, &own).await;
         let (member, watcher) = (member.clone(), life.clone());
@@ -97,7 +98,7 @@ pub(crate) async fn restart_sidecar(life: &Life, id: &InstanceId, task: &TaskAss
     life.node.happened(id, Event::Examined(probe::standing(&life.machine, id))).await;
 }
 
-/// Removes a container, but keeps its log as the previous one, and creates its successor.
+/// Replaces a container with a newly created one, keeping the old log as the previous log.
 async fn replace(life: &Life, task: &TaskAssignment, plan: Plan) -> Result<Container> {
     let (id, lease) = (plan.member.instance.clone(), lease(life, task).await?);
     let replace = move |machine: &Machine| {

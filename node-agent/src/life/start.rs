@@ -1,4 +1,4 @@
-//! Makes containers: some are started at once, others wait for what is to be restored into them.
+//! Creates containers, either to start them from their image or to restore processes into them.
 
 use super::bundle::bundle;
 use super::companions::{self, kill_companions, watch_companions};
@@ -19,8 +19,8 @@ use dray_model::ids::InstanceId;
 use dray_model::sandbox::IoLimits;
 use tokio::sync::oneshot;
 
-/// Makes a container from its image and runs it. What is left of an earlier run is removed first, except running sidecars. The container's end
-/// is told only after `told` has come.
+/// Creates and starts a task's containers from their images. Leftovers of an earlier run, except running
+/// sidecars, are removed first. The task's exit is not reported until `told` fires.
 pub(crate) async fn start(
     life: &Life,
     id: &InstanceId,
@@ -39,14 +39,15 @@ pub(crate) async fn start(
     let_ping(&life.machine, init).await;
     life.reach.guarded(id, task).await?;
     let network = life.machine.network()?;
-    network.lower_shield(&id.to_string(), task.ip).await.context("connect its network")?;
+    network.lower_shield(&id.to_string(), task.ip).await.context("failed to unblock the container's network")?;
     let has_companions = !others.is_empty();
     let run = async {
         if has_companions {
             announce(life, id, task)?;
             companions::start(life, task, others).await?;
         }
-        // The main container starts last. If it runs, the next agent knows that the start was complete.
+        // Start the main container last, so that a restarted agent that finds it running knows the start
+        // completed.
         let lease = lease(life, task).await?;
         watch_when(told, life.clone(), id.clone(), &container)?;
         life.machine
@@ -61,7 +62,7 @@ pub(crate) async fn start(
     announce(life, id, task)
 }
 
-/// A container that is to be made.
+/// Everything needed to create one container.
 pub(super) struct Plan {
     pub(super) member: Member,
     pub(super) is_init: bool,
@@ -70,7 +71,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Creates the container. It waits to be started.
+    /// Creates the container without starting it.
     pub(super) fn create(&self, machine: &Machine) -> Result<Container> {
         let container = machine.runtime.create(&self.bundle)?;
         self.member.note_io_limits(machine, self.io)?;
@@ -79,7 +80,7 @@ impl Plan {
     }
 }
 
-/// Fetches the images of all containers, and makes their bundles. The main container comes first.
+/// Fetches the images of a task's containers and builds their bundles, main container first.
 pub(super) async fn plans(
     life: &Life,
     id: &InstanceId,
@@ -111,12 +112,13 @@ pub(super) async fn plans(
 
 fn announce(life: &Life, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
     if let Err(error) = life.machine.network()?.announce(task.ip) {
-        tracing::warn!(instance = %id, "announce the task's address: {:#}", anyhow::Error::from(error));
+        tracing::warn!(instance = %id, "failed to announce the task's IP address: {:#}", anyhow::Error::from(error));
     }
     Ok(())
 }
 
-/// Makes everything of a container but its processes, which are to be restored. Its shim waits for them.
+/// Prepares a task's containers for a restore: creates everything except the processes, and leaves the shims
+/// waiting.
 pub(crate) async fn prepare(
     life: &Life,
     id: &InstanceId,
@@ -124,12 +126,12 @@ pub(crate) async fn prepare(
     connections: Connections,
 ) -> Result<()> {
     let criu =
-        life.machine.criu.as_ref().context("this node has no CRIU that works; run deploy/setup-host.sh")?;
+        life.machine.criu.as_ref().context("CRIU is not available on this node; run deploy/setup-host.sh")?;
 
     clear(life, id, Rest::Discard).await?;
     life.reach.guarded(id, task).await?;
     let verify = verification(life).await;
-    // An init container has ended by now. Only its logs will come.
+    // Init containers have already finished, so only their logs are transferred.
     for Plan { member, bundle: made, io, .. } in
         plans(life, id, task, Contents::Arriving).await?.into_iter().filter(|plan| !plan.is_init)
     {
@@ -147,12 +149,12 @@ pub(crate) async fn prepare(
                 Ok(container)
             })
             .await?;
-        ensure!(container.instance() == &runtime_id(&member), "the shim names another instance");
+        ensure!(container.instance() == &runtime_id(&member), "shim reported an unexpected instance ID");
     }
     failpoint::reach(&life.machine.config.name, "target-prepared").await
 }
 
-/// Migrations and restored checkpoints are verified alike.
+/// The verification level for a restore, which is the same for migrations and checkpoints.
 async fn verification(life: &Life) -> Verify {
     let carrying = failpoint::reach(&life.machine.config.name, "target-carrying").await;
     carrying.map_or(Verify::WithoutCarrying, |()| life.machine.config.migration.verify)

@@ -15,18 +15,19 @@ use dray_model::signal::signal_number;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// The pause before a container that couldn't be stopped is asked again.
+/// Delay before retrying a failed container stop.
 const STOP_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Asks a container to end, and kills it after the grace period. The container's end is told by its shim; only a
-/// failure is returned.
+/// Sends a container its stop signal and kills it after the grace period. Returns an event only on failure;
+/// the shim reports the exit itself.
 pub(crate) async fn stop(
     life: &Life,
     id: &InstanceId,
     signal: Option<String>,
     grace: Duration,
 ) -> Option<Event> {
-    // One that is only to be started anew keeps its clients.
+    // Take the task out of service only if it is stopping for good. A task that merely restarts keeps its
+    // clients.
     if life.node.assignment().tasks.get(&id.task).is_some_and(|task| task.desired == Desired::Stop) {
         life.reach.retired(&id.task).await;
     }
@@ -36,7 +37,7 @@ pub(crate) async fn stop(
         else {
             return None;
         };
-        tracing::warn!(instance = %id, "stop the container: {error:#}");
+        tracing::warn!(instance = %id, "failed to stop container: {error:#}");
         if began.elapsed() >= grace {
             return Some(Event::StopFailed { message: format!("{error:#}") });
         }
@@ -47,9 +48,9 @@ pub(crate) async fn stop(
 async fn try_stop(life: &Life, id: &InstanceId, signal: Option<String>, grace: Duration) -> Result<()> {
     let found = timeout(grace.max(STOP_RETRY_PAUSE), find(&life.machine, id))
         .await
-        .context("its shim doesn't answer")?;
+        .context("timed out waiting for the container's shim")?;
     let Adopted::Live(container, _) = found? else { return Ok(()) };
-    // A frozen program couldn't use its grace period.
+    // Unpause first: a frozen process couldn't use its grace period.
     let own = id.clone();
     life.machine.blocking(move |machine| ensure_unpaused(machine, &own)).await?;
     let image = life.node.assignment().tasks.get(&id.task).and_then(|task| task.image.clone());
@@ -66,7 +67,7 @@ async fn try_stop(life: &Life, id: &InstanceId, signal: Option<String>, grace: D
         .await
 }
 
-/// The signal that asks a container to end: the template's, else the image's, else SIGTERM.
+/// Chooses a container's stop signal: the template's, else the image's, else SIGTERM.
 pub(super) fn choose_signal(
     machine: &Machine,
     chosen: Option<String>,
@@ -74,7 +75,7 @@ pub(super) fn choose_signal(
 ) -> i32 {
     let Some(name) = chosen.or_else(|| stop_signal(machine, image)) else { return libc::SIGTERM };
     signal_number(&name).unwrap_or_else(|| {
-        tracing::warn!("the image's StopSignal {name:?} is not a signal; sending SIGTERM");
+        tracing::warn!("the image's StopSignal {name:?} is not a valid signal; sending SIGTERM");
         libc::SIGTERM
     })
 }

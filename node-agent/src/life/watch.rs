@@ -1,5 +1,4 @@
-//! Watches containers: one thread for each listens to the container's shim, and tells the node task what the shim
-//! says.
+//! Watches containers. One thread per container reads the shim's events and forwards them to the node actor.
 
 use super::Life;
 use super::companions::{Run, task_exit};
@@ -16,27 +15,28 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, oneshot};
 
-/// The stack of a watching thread, in bytes. The thread only waits and passes on, so it needs little.
+/// Stack size of a watcher thread. It can be small, because the thread only waits for events and forwards
+/// them.
 const WATCHER_STACK_BYTES: usize = 128 << 10;
-/// The pause before a shim is called again after its connection broke.
+/// Delay before reconnecting to a shim after the connection broke.
 const SHIM_RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Watches a container until it has ended. The returned receiver hears everything else that the shim says; a restore
-/// needs that.
+/// Watches a container until it exits. The returned receiver gets all other shim events, which a restore
+/// needs.
 pub(crate) fn watch(
     life: Life,
     id: InstanceId,
     container: &Container,
 ) -> Result<broadcast::Receiver<Arc<ShimEvent>>> {
     let (tell, told) = oneshot::channel();
-    // The node task knows the container already, so its end may be told at once.
+    // The node actor already knows the container, so its exit can be reported immediately.
     let _ = tell.send(());
     watch_when(told, life, id, container)
 }
 
-/// Watches a container that is about to run. Its end is told only after `told` has come: before that the node task
-/// would take it for the end of an earlier run. If `told` is dropped, the container never came to run, and its end
-/// isn't told at all.
+/// Watches a container that is about to start. Its exit is not reported until `told` fires, because the node
+/// actor would otherwise attribute it to an earlier run. If the sender is dropped, the container never
+/// started and its exit is not reported.
 pub(crate) fn watch_when(
     told: oneshot::Receiver<()>,
     life: Life,
@@ -55,10 +55,10 @@ pub(crate) fn watch_when(
     })
 }
 
-/// How a container has ended, and the reason if the shim knows one.
+/// A container's exit status, and the reason if the shim knows one.
 pub(super) type Ended = (Exit, Option<String>);
 
-/// Starts the thread that listens to one container's shim. The thread calls `at_end` when the container has ended.
+/// Spawns the thread that reads one container's shim events and calls `at_end` when the container exits.
 pub(super) fn listen(
     member: Member,
     container: &Container,
@@ -74,24 +74,27 @@ pub(super) fn listen(
         .spawn(move || {
             let _entered = runtime.enter();
             let ended = follow(&member, shim, &sender, &run);
-            // A restore that listens hears at once that the shim says nothing more.
+            // Close the channel now, so that a listening restore sees immediately that no more events will
+            // come.
             drop(sender);
             at_end(&run, ended);
         })
-        .context("start a watcher")?;
+        .context("failed to spawn the container watcher thread")?;
     Ok(receiver)
 }
 
-/// Follows a container to its end. Returns how it has ended, and the reason if the shim knows one.
+/// Handles shim events until the container exits. Returns the exit status, and the reason if the shim knows
+/// one.
 fn follow(id: &Member, mut shim: Shim, to: &broadcast::Sender<Arc<ShimEvent>>, run: &Run) -> Ended {
     while let Some(event) = shim.next() {
         match event {
             ShimEvent::Exited { exit } => return (model_exit(&exit), exit.error),
             ShimEvent::Filled { pages, faults, ms } => {
-                tracing::info!(instance = %id, pages, faults, ms, "the container has all of its memory");
+                tracing::info!(instance = %id, pages, faults, ms, "all of the container's memory pages are restored");
                 run.tell_filled();
             }
-            // A shim begins with the present state, because what happened before may have been missed.
+            // The shim sends its current state first on every connection, because earlier events may have
+            // been missed.
             ShimEvent::State { state } => {
                 if let Some(exit) = state.exit {
                     return (model_exit(&exit), exit.error);
@@ -101,28 +104,28 @@ fn follow(id: &Member, mut shim: Shim, to: &broadcast::Sender<Arc<ShimEvent>>, r
                 }
             }
             ShimEvent::Restored { .. } if run.has_companions() => run.tell_filled(),
-            // If nobody listens, no restore is under way.
+            // Having no receiver is fine: it means that no restore is in progress.
             event => drop(to.send(Arc::new(event))),
         }
     }
     (lost(), None)
 }
 
-/// The connection to a shim, which is made anew when it breaks.
+/// A shim's event stream, which reconnects automatically.
 struct Shim {
     container: Container,
     events: Events,
 }
 
 impl Shim {
-    /// The next event. `None` means that the shim is gone. A connection that breaks doesn't mean that.
+    /// Returns the next event, or `None` if the shim has exited. A broken connection is reestablished.
     fn next(&mut self) -> Option<ShimEvent> {
         loop {
             match self.events.next() {
                 Ok(Some(event)) => return Some(event),
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(instance = %self.container.instance(), "listen to the shim: {error}");
+                    tracing::warn!(instance = %self.container.instance(), "failed to read shim events: {error}");
                     std::thread::sleep(SHIM_RECONNECT_PAUSE);
                 }
             }
@@ -137,7 +140,7 @@ impl Shim {
                 Err(RequestError::Connect { .. }) => return None,
                 Err(error) => {
                     let error = anyhow::Error::from(error);
-                    tracing::warn!(instance = %self.container.instance(), "listen to the shim again: {error:#}");
+                    tracing::warn!(instance = %self.container.instance(), "failed to reconnect to the shim: {error:#}");
                     std::thread::sleep(SHIM_RECONNECT_PAUSE);
                 }
             }
@@ -145,12 +148,12 @@ impl Shim {
     }
 }
 
-/// The exit of a container whose shim is gone: the container was killed with it.
+/// The exit status assumed for a container whose shim has died: killed by SIGKILL along with the shim.
 pub(crate) fn lost() -> Exit {
     Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() }
 }
 
-/// Whether the container has run long enough for its restarts to be counted from the beginning again.
+/// Whether the container ran long enough to reset its restart backoff.
 fn stable(life: &Life, id: &InstanceId) -> bool {
     let Ok(Some(state)) = life.machine.runtime.last_state(&runtime_id(id)) else { return false };
     let policy = life.node.assignment().tasks.get(&id.task).map(|task| task.template.restart.clone());
@@ -158,7 +161,7 @@ fn stable(life: &Life, id: &InstanceId) -> bool {
     policy.zip(ran).is_some_and(|(policy, ms)| is_stable(&policy, Duration::from_millis(ms)))
 }
 
-/// Turns an exit that the runtime tells into one of the model.
+/// Converts the runtime's exit status to the model's.
 pub(crate) fn model_exit(exit: &ShimExit) -> Exit {
     Exit {
         code: exit.code,

@@ -1,4 +1,4 @@
-//! What this machine has and can do, as the scheduler is told.
+//! Collects the node's capacity and capabilities, which are reported to the scheduler.
 
 use super::bounds::Bounds;
 use super::config::Config;
@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Describes this machine: its size, its versions, and by which means tasks can move. `criu` is empty if there is no
-/// CRIU that works.
+/// Describes this node: capacity, software versions and supported migration engines. `criu` is the CRIU
+/// version, or empty if no usable CRIU is installed.
 pub(crate) fn about(config: &Config, bounds: &Bounds, criu: &str, cgroup: &str) -> Result<About> {
-    let cpus = std::thread::available_parallelism().context("count processors")?.get();
+    let cpus = std::thread::available_parallelism().context("failed to count CPUs")?.get();
     let machine = Amounts {
         cpu_millis: u64::try_from(cpus).unwrap_or(1) * 1000,
         memory_bytes: bounds.memory_bytes,
@@ -26,7 +26,7 @@ pub(crate) fn about(config: &Config, bounds: &Bounds, criu: &str, cgroup: &str) 
     if config.capacity.memory.is_some_and(|memory| memory.0 > bounds.memory_bytes) {
         let mib = bounds.memory_bytes >> 20;
         tracing::warn!(
-            "capacity.memory is more than the {mib} MiB that limits.memory_reserve leaves for all tasks"
+            "capacity.memory exceeds the {mib} MiB that are available to tasks after limits.memory_reserve"
         );
     }
     Ok(About {
@@ -61,23 +61,23 @@ fn has_packet_filter() -> bool {
     let checked = container_network::check_guard();
     if let Err(error) = &checked {
         tracing::error!(
-            "no task with `allowFrom` or `egress` is placed here, because this node can have no packet filter: {error}"
+            "the firewall is unavailable, so tasks with `allowFrom` or `egress` will not be placed on this node: {error}"
         );
     }
     checked.is_ok()
 }
 
-/// The directories that containers may use, and whether they are shared.
+/// The host paths that containers may mount, each with whether it is shared between nodes.
 fn host_paths(config: &Config) -> BTreeMap<String, bool> {
     let own = config.host_paths.iter().map(|offer| (offer.path.clone(), false));
     own.chain(config.shared_paths.iter().map(|offer| (offer.path.clone(), true))).collect()
 }
 
-/// The ways of finding changed memory that a migration to or from this node may agree on. As a target the node takes
-/// memory however its changes were found. As a source it uses the best way that it has.
+/// The dirty-page tracking engines that a migration to or from this node may negotiate. As a target, the node
+/// accepts memory tracked by any engine. As a source, it uses the best one it has.
 fn engines(criu: &str) -> BTreeSet<Engine> {
     match Tracking::detect() {
-        // Without CRIU nothing moves.
+        // Migration requires CRIU.
         _ if criu.is_empty() => BTreeSet::new(),
         Tracking::WriteProtect => BTreeSet::from([Engine::WriteProtect, Engine::SoftDirty]),
         Tracking::SoftDirty => BTreeSet::from([Engine::SoftDirty]),
@@ -85,35 +85,35 @@ fn engines(criu: &str) -> BTreeSet<Engine> {
     }
 }
 
-/// What the processor can do. If the machine doesn't say, the answer is empty, and nothing is checked by it.
+/// Reads the CPU's features. On failure returns an empty set, which disables the CPU compatibility check.
 fn cpu_features() -> CpuFeatures {
     match cpu::read() {
         Ok((flags, xsave_bytes)) => CpuFeatures { flags, xsave_bytes },
         Err(error) => {
-            tracing::warn!("read the processor's features: {error}");
+            tracing::warn!("failed to read CPU features: {error}");
             CpuFeatures::default()
         }
     }
 }
 
 pub(super) fn read(path: &str) -> Result<String> {
-    std::fs::read_to_string(Path::new(path)).with_context(|| format!("read {path}"))
+    std::fs::read_to_string(Path::new(path)).with_context(|| format!("failed to read {path}"))
 }
 
-/// How much volumes may take: nine tenths of what is free on the disk or theirs already. The rest is for new images, logs, and what
-/// containers write elsewhere.
+/// Disk capacity for volumes: 90% of the space that is free or already used by volumes. The rest is left for
+/// new images, logs and containers' writable layers.
 fn disk_bytes(data_dir: &Path) -> Result<u64> {
     let measured = || {
         let disk = rustix::fs::statvfs(data_dir)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         std::io::Result::Ok((free + taken_by_volumes(&data_dir.join("volumes"))?) / 10 * 9)
     };
-    measured().with_context(|| format!("measure the disk of {}", data_dir.display()))
+    measured().with_context(|| format!("failed to measure the disk capacity of {}", data_dir.display()))
 }
 
 fn taken_by_volumes(dir: &Path) -> std::io::Result<u64> {
     let taken = |volume: std::io::Result<std::fs::DirEntry>| {
-        // One that is still arriving has no image.
+        // A volume that is still being received has no image file yet.
         Ok(std::fs::metadata(volume?.path().join("image")).map_or(0, |image| image.blocks() * 512))
     };
     std::fs::read_dir(dir)?.map(taken).sum()

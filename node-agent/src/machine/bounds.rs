@@ -1,4 +1,4 @@
-//! What tasks and images may take of this machine, so that the machine itself and the agent can go on.
+//! Node-wide limits on tasks and images, which leave enough resources for the system and the agent.
 
 use super::about::{memory_bytes, read};
 use super::config::Config;
@@ -6,16 +6,16 @@ use anyhow::{Context as _, Result, ensure};
 use container_image::{Reserve, UnpackLimits};
 use dray_model::MemoryBytes;
 
-/// The configuration's limits, with defaults that follow from the machine's size.
+/// The node's effective `[limits]`, with defaults derived from the machine's size.
 #[derive(Debug)]
 pub(crate) struct Bounds {
     pub(crate) reserve: Reserve,
     pub(crate) image: UnpackLimits,
-    /// What one container may write outside of its volumes.
+    /// Maximum bytes that one container may write outside its volumes.
     pub(crate) container_files_bytes: u64,
-    /// The memory of all tasks together.
+    /// Combined memory limit of all tasks.
     pub(crate) memory_bytes: u64,
-    /// The processes and threads of all tasks together.
+    /// Combined limit on the processes and threads of all tasks.
     pub(crate) pids: u64,
 }
 
@@ -24,12 +24,12 @@ impl Bounds {
         let (limits, dir) = (config.limits, config.data_dir.clone());
         let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
         let disk =
-            rustix::fs::statvfs(&dir).with_context(|| format!("measure the disk of {}", dir.display()))?;
+            rustix::fs::statvfs(&dir).with_context(|| format!("failed to get the disk size of {}", dir.display()))?;
         // A tmpfs without a limit reports zero blocks.
         let disk = if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
         let memory = memory_bytes(&read("/proc/meminfo")?).context("/proc/meminfo has no MemTotal")?;
         let memory_reserve = or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
-        ensure!(memory_reserve < memory, "limits.memory_reserve: the machine has only {} MiB", memory >> 20);
+        ensure!(memory_reserve < memory, "limits.memory_reserve must be less than the machine's {} MiB of memory", memory >> 20);
         let pids = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
         let image = UnpackLimits::default();
         Ok(Bounds {
@@ -43,5 +43,5 @@ impl Bounds {
 }
 
 fn number(path: &str) -> Result<u64> {
-    read(path)?.trim().parse().with_context(|| format!("understand {path}"))
+    read(path)?.trim().parse().with_context(|| format!("failed to parse {path}"))
 }

@@ -1,4 +1,4 @@
-//! The agent's configuration file (TOML). A key that the agent doesn't know is an error.
+//! The agent's configuration file (TOML). Unknown keys are rejected.
 
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::Verify;
@@ -9,7 +9,7 @@ use serde::Deserialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// A directory that containers may use: `/srv/photos` for reading, `/srv/photos:rw` also for writing.
+/// A host directory that containers may mount: `/srv/photos` is read-only, `/srv/photos:rw` is writable.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct Offer {
@@ -22,71 +22,70 @@ impl TryFrom<String> for Offer {
     fn try_from(text: String) -> Result<Offer> {
         let path = text.strip_suffix(":rw").unwrap_or(&text);
         let is_plain = Path::new(path).is_absolute() && !path.ends_with('/') && !path.contains("/.");
-        ensure!(is_plain && !path.contains(':'), "{text:?} is not a plain absolute path, or one with `:rw`");
+        ensure!(is_plain && !path.contains(':'), "invalid host path {text:?}: must be a normalized absolute path, optionally followed by `:rw`");
         Ok(Offer { path: path.to_owned(), writable: path != text })
     }
 }
 
-/// Everything that an operator can decide about one agent.
+/// The node agent's configuration, as set by the operator.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Config {
     /// The node's name in the cluster.
     pub(crate) name: NodeName,
-    /// Holds what must outlive a reboot: images, volumes, logs, checkpoints.
+    /// Directory for data that must survive a reboot: images, volumes, logs and checkpoints.
     #[serde(default = "default_data_dir")]
     pub(crate) data_dir: PathBuf,
-    /// Holds what a reboot may delete. Moves are faster if it is a tmpfs.
+    /// Directory for state that a reboot may delete. Migrations are faster if it is a tmpfs.
     #[serde(default = "default_run_dir")]
     pub(crate) run_dir: PathBuf,
     /// The address at which other agents and the schedulers reach this agent.
     pub(crate) listen: SocketAddr,
-    /// The node's address in the network that connects the nodes. The tunnels between nodes end there.
+    /// The node's IP address in the underlay network, used as the endpoint of the tunnels between nodes.
     pub(crate) underlay_ip: Ipv4Addr,
-    /// Addresses of schedulers. One is enough to find the leader; name all of them, in case one is down.
+    /// Scheduler addresses. One is enough to find the leader, but list all of them in case one is down.
     pub(crate) schedulers: Vec<SocketAddr>,
-    /// The cgroup in which the agent makes the cgroups of containers, relative to the agent's own cgroup.
+    /// Parent cgroup of all containers, relative to the agent's own cgroup.
     #[serde(default = "default_cgroup")]
     pub(crate) cgroup: PathBuf,
-    /// Certificate files.
     pub(crate) tls: Tls,
     /// Labels by which workloads select nodes.
     #[serde(default)]
     pub(crate) labels: Labels,
-    /// Directories that containers may use. They are this node's own, so such containers don't move.
+    /// Node-local directories that containers may mount. Containers that use them can't migrate.
     #[serde(default)]
     pub(crate) host_paths: Vec<Offer>,
-    /// Directories that containers may use, and that have the same files on all nodes that list them: those of a network file
-    /// system.
+    /// Directories that containers may mount and that have the same contents on every node that lists them,
+    /// such as a network filesystem.
     #[serde(default)]
     pub(crate) shared_paths: Vec<Offer>,
-    /// What all tasks may use together, if that isn't the whole machine.
+    /// Resources available to all tasks combined. Defaults to the whole machine.
     #[serde(default)]
     pub(crate) capacity: Capacity,
-    /// What keeps tasks and images from taking all of the machine.
+    /// Limits that keep tasks and images from exhausting the machine's disk and memory.
     #[serde(default)]
     pub(crate) limits: Limits,
-    /// The lowest of the node's user ids that containers have. All nodes of a cluster need the same.
+    /// The first host UID and GID mapped into containers. Must be the same on all nodes of a cluster.
     #[serde(default = "default_first_id")]
     pub(crate) first_id: u32,
-    /// The tunnel that connects the containers of all nodes.
+    /// The VXLAN overlay that connects containers across nodes.
     #[serde(default)]
     pub(crate) vxlan: Vxlan,
-    /// Whether what tasks send each other between nodes is encrypted. All nodes of a cluster need the same.
+    /// Encryption of task traffic between nodes. Must be the same on all nodes of a cluster.
     #[serde(default)]
     pub(crate) encryption: Encryption,
-    /// How tasks move away from this node, and to it.
+    /// Settings for migrations from and to this node.
     #[serde(default)]
     pub(crate) migration: Migration,
-    /// Whether tasks of this node may connect to what runs on the cluster's nodes beside Dray, such as a database.
+    /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
-    /// CRIU versions that this node may use although Dray isn't tested with them.
+    /// Untested CRIU versions that this node is allowed to use anyway.
     #[serde(default)]
     pub(crate) allow_untested_criu: Vec<String>,
 }
 
-/// By what packets between nodes are encrypted.
+/// How task traffic between nodes is encrypted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Encryption {
@@ -95,11 +94,11 @@ pub(crate) enum Encryption {
     Wireguard,
 }
 
-/// The most connections that one migration may use. No link needs more, and each takes up to 36 MiB of the agent's
+/// Maximum number of connections per migration. No link needs more, and each uses up to 36 MiB of the agent's
 /// memory.
 const CONNECTIONS_MAX: u32 = 16;
 
-/// The paths of the certificate files, all in PEM.
+/// Paths of the CA certificate, node certificate and private key, all PEM-encoded.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Tls {
@@ -108,58 +107,59 @@ pub(crate) struct Tls {
     pub(crate) key: PathBuf,
 }
 
-/// What all tasks on the node may use together; the kernel enforces it. What isn't set is taken from the machine.
+/// Resources available to all tasks on the node combined, enforced by the kernel. Unset fields default to
+/// what the machine has.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Capacity {
     pub(crate) cpu: Option<CpuMillis>,
     pub(crate) memory: Option<MemoryBytes>,
     pub(crate) pids: Option<u64>,
-    /// How much volumes may take on the disk.
+    /// Disk space available to volumes.
     pub(crate) disk: Option<MemoryBytes>,
-    /// Resources that the scheduler only counts, such as `gpu = 2`.
+    /// Extended resources that the scheduler counts but the node doesn't enforce, such as `gpu = 2`.
     #[serde(default)]
     pub(crate) counted: dray_model::placement::Counted,
 }
 
-/// What keeps tasks and images from taking all of the machine. The module `bounds` has the defaults.
+/// Limits that keep tasks and images from exhausting the machine. The defaults are in [`super::bounds`].
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Limits {
-    /// The free space in `data_dir` that images and arriving tasks must leave.
+    /// Free space in `data_dir` that images and incoming migrations must leave unused.
     pub(crate) disk_reserve: Option<MemoryBytes>,
-    /// The memory that all tasks together must leave.
+    /// Memory reserved for the system, which tasks can't use.
     pub(crate) memory_reserve: Option<MemoryBytes>,
-    /// The size of one unpacked image.
+    /// Maximum size of one unpacked image.
     pub(crate) image: Option<MemoryBytes>,
-    /// What one container may write outside of its volumes.
+    /// Maximum bytes that one container may write outside its volumes.
     pub(crate) container_files: Option<MemoryBytes>,
-    /// Whether a volume takes its whole size of the disk when it is mounted.
+    /// Whether a volume's full size is allocated on disk when it is mounted (thick provisioning).
     #[serde(default)]
     pub(crate) thick_volumes: bool,
 }
 
-/// How tasks move away from this node, and to it.
+/// Settings for migrations from and to this node.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Migration {
-    /// The bytes per second that all migrations from this node may send together.
+    /// Combined bandwidth limit of all outgoing migrations, in bytes per second.
     pub(crate) bandwidth: Option<MemoryBytes>,
-    /// The most connections that one migration may open. If this isn't set, it follows from the number of processors.
+    /// Maximum number of connections per migration. The default depends on the number of CPUs.
     pub(crate) connections: Option<u32>,
-    /// How much of a task that moves to this node is verified.
+    /// How thoroughly a task is verified after it is restored on this node.
     #[serde(default)]
     pub(crate) verify: Verify,
 }
 
-/// The VXLAN tunnel between the nodes. All nodes of a cluster need the same values.
+/// The VXLAN overlay between the nodes. Must be the same on all nodes of a cluster.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Vxlan {
-    /// The identifier of the network (VNI).
+    /// The VXLAN network identifier.
     #[serde(default = "default_vni")]
     pub(crate) vni: u32,
-    /// The UDP port.
+    /// The UDP port of the VXLAN tunnel.
     #[serde(default = "default_port")]
     pub(crate) port: u16,
 }
@@ -195,27 +195,27 @@ fn default_port() -> u16 {
 }
 
 impl Config {
-    /// Reads a configuration file and checks it.
+    /// Reads and validates a configuration file.
     pub(crate) fn load(path: &Path) -> Result<Config> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
         let config = Config::parse(&text).with_context(|| path.display().to_string())?;
         Ok(config)
     }
 
     fn parse(text: &str) -> Result<Config> {
         let config: Config = toml::from_str(text)?;
-        ensure!(!config.schedulers.is_empty(), "schedulers: name at least one");
-        ensure!(config.listen.port() != 0, "listen: name a port");
-        ensure!(!config.listen.ip().is_unspecified(), "listen: name the address that others connect to");
-        ensure!((1..1 << 24).contains(&config.vxlan.vni), "vxlan.vni: use 1 to 16777215");
+        ensure!(!config.schedulers.is_empty(), "schedulers: must list at least one address");
+        ensure!(config.listen.port() != 0, "listen: port must not be 0");
+        ensure!(!config.listen.ip().is_unspecified(), "listen: must be the address that other machines connect to, not a wildcard");
+        ensure!((1..1 << 24).contains(&config.vxlan.vni), "vxlan.vni: must be between 1 and 16777215");
         ensure!(
             config.first_id >= ID_RANGE && config.first_id.is_multiple_of(ID_RANGE),
-            "first_id: use a multiple of {ID_RANGE}, such as 1073741824"
+            "first_id: must be a positive multiple of {ID_RANGE}, such as 1073741824"
         );
         let connections = config.migration.connections.unwrap_or(1);
         ensure!(
             (1..=CONNECTIONS_MAX).contains(&connections),
-            "migration.connections: use 1 to {CONNECTIONS_MAX}"
+            "migration.connections: must be between 1 and {CONNECTIONS_MAX}"
         );
         Ok(config)
     }

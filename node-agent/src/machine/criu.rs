@@ -6,7 +6,8 @@ use container_checkpoint::criu::Criu;
 
 const TESTED: &str = include_str!("../../../deploy/host/criu-versions.txt");
 
-/// Finds a CRIU that works here and is tested or `allowed`, and returns it with its version. Without one, containers still run.
+/// Finds a working CRIU whose version is tested or `allowed`, and returns it with its version. Without CRIU,
+/// containers still run.
 pub(super) fn find(allowed: &[String]) -> Option<(Criu, String)> {
     let found = try_find(allowed);
     found
@@ -21,7 +22,7 @@ fn try_find(allowed: &[String]) -> Result<(Criu, String)> {
     let version = criu.describe()?.version.to_string();
     check_version(&version, allowed)?;
     if let Err(error) = criu.warm() {
-        tracing::warn!("warm CRIU up, so that it starts faster: {:#}", anyhow::anyhow!(error));
+        tracing::warn!("failed to warm up CRIU, so it will start more slowly: {:#}", anyhow::anyhow!(error));
     }
     Ok((criu, version))
 }

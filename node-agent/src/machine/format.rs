@@ -1,4 +1,5 @@
-//! The format of the agent's data directory. A directory of another format is refused before anything in it is touched.
+//! The format version of the agent's data directory. A directory with another version is rejected before
+//! anything in it is modified.
 
 use anyhow::{Context as _, Result, ensure};
 use dray_linux::file::replace_file_durably;
@@ -6,9 +7,10 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// The format that this agent reads and writes. Raise it when an agent would misread what its predecessor has left.
+/// The data directory format that this agent reads and writes. Increment it when an agent would misread its
+/// predecessor's data.
 const FORMAT: &str = "3";
-/// The format of a directory that was used before formats were recorded.
+/// The format assumed for a data directory that predates the `format` file.
 const UNRECORDED: &str = "1";
 
 /// Checks the format of the data directory, or records it if no agent has used the directory yet.
@@ -17,11 +19,11 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
     let found = match fs::read_to_string(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             if !data_dir.join("ledger").exists() {
-                return record(data_dir, &file).with_context(|| format!("write {}", file.display()));
+                return record(data_dir, &file).with_context(|| format!("failed to write {}", file.display()));
             }
             UNRECORDED.into()
         }
-        read => read.with_context(|| format!("read {}", file.display()))?,
+        read => read.with_context(|| format!("failed to read {}", file.display()))?,
     };
     ensure!(
         found.trim() == FORMAT,

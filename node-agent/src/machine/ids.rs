@@ -1,6 +1,8 @@
-//! Which of the node's user ids belong to containers. Each address of the cluster has a range, and the first begins at `first_id`.
+//! The host UIDs and GIDs reserved for containers. Each cluster IP address has its own ID range, and the
+//! first range starts at `first_id`.
 //!
-//! Images, volumes and what containers write have plain ids on the disk. So `first_id` can change whenever no container runs.
+//! Images, volumes and writable layers are stored with unshifted IDs, so `first_id` can be changed whenever
+//! no container is running.
 
 use super::config::Config;
 use anyhow::{Context as _, Result, ensure};
@@ -10,7 +12,8 @@ use dray_model::address::ID_RANGE;
 use std::fs;
 use std::ops::Range;
 
-/// Refuses another `first_id` than the node's containers have: a new container could get the ids of one of them.
+/// Rejects a change of `first_id` while the node has containers, because a new container could get an
+/// existing one's IDs.
 pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
     let record = config.run_dir.join("first-id");
     let before = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok()).unwrap_or(ID_RANGE);
@@ -19,19 +22,20 @@ pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
     }
     ensure!(
         fs::read_dir(config.run_dir.join("containers"))?.next().is_none(),
-        "first_id: this node has containers with ids from {before}; set it back and drain the node, or reboot it"
+        "first_id can't change while this node has containers with IDs starting at {before}: revert it and drain the node, or reboot the node"
     );
     replace_file(&record, config.first_id.to_string().as_bytes())
-        .with_context(|| format!("write {}", record.display()))
+        .with_context(|| format!("failed to write {}", record.display()))
 }
 
-/// Checks that there are enough ids for a cluster. Warns of users of this machine who have some of the same.
+/// Checks that enough IDs are available for the cluster CIDR. Warns about host users whose subordinate IDs
+/// overlap them.
 pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
     let ids = all(first_id, cidr)?;
     for file in ["/etc/subuid", "/etc/subgid"] {
         for user in sharing(&fs::read_to_string(file).unwrap_or_default(), &ids) {
             tracing::warn!(
-                "{file} gives {user} ids of containers, so {user} can act as their users: remove the line, or set `first_id`"
+                "{file} gives {user} IDs that overlap those of containers, so {user} can act as container users: remove the entry, or change `first_id`"
             );
         }
     }
@@ -40,12 +44,12 @@ pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
 
 fn all(first_id: u32, cidr: ClusterCidr) -> Result<Range<u64>> {
     let end = first_id.checked_add(cidr.hosts() * ID_RANGE).with_context(|| {
-        format!("first_id: there are too few ids from {first_id} on for the addresses of {cidr}; lower it")
+        format!("first_id: not enough IDs above {first_id} for all addresses in {cidr}; use a lower value")
     })?;
     Ok(first_id.into()..end.into())
 }
 
-/// The users in a list of subordinate ids (subuid(5)) who have some of these ids.
+/// The users in a subuid(5) or subgid file whose ranges overlap `ids`.
 fn sharing<'l>(list: &'l str, ids: &Range<u64>) -> Vec<&'l str> {
     let shares = |line: &'l str| {
         let (user, range) = line.split_once(':')?;

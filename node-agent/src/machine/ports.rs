@@ -1,4 +1,4 @@
-//! The ports of this node that a published port would take away from whoever listens on them.
+//! Finds the host ports in use on this node, which a published port would shadow.
 
 use super::Machine;
 use anyhow::{Context as _, Result};
@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The first of the ports that Linux chooses for sockets that don't name one.
+/// Start of Linux's default ephemeral port range.
 const EPHEMERAL: u16 = 32768;
 
 impl Machine {
-    /// The ports on which something listens now.
+    /// The host's TCP and UDP ports that currently have a listener.
     pub(crate) fn listening_ports(&self) -> Result<ListeningPortsResponse> {
         let resolver = self.network().ok().map(|network| network.spec().resolver);
         let tcp = listening(&socket_table("tcp")?, resolver);
-        // A UDP client has an ephemeral port for a moment, and looks like a listener.
+        // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a listener.
         let udp = listening(&socket_table("udp")?, resolver).into_iter().filter(|port| *port < EPHEMERAL);
         let wireguard = (self.config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
         Ok(ListeningPortsResponse {
@@ -31,12 +31,13 @@ fn socket_table(protocol: &str) -> Result<String> {
     let read = |path: String| match std::fs::read_to_string(&path) {
         // The kernel may have no IPv6.
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
-        table => table.with_context(|| format!("read {path}")),
+        table => table.with_context(|| format!("failed to read {path}")),
     };
     Ok(read(format!("/proc/self/net/{protocol}"))? + &read(format!("/proc/self/net/{protocol}6"))?)
 }
 
-/// The ports of the listening sockets in a table. Published ports don't apply to loopback addresses, nor to Dray's resolver.
+/// Parses the listening ports from a socket table. Skips loopback addresses and Dray's DNS server, to which
+/// published ports don't apply.
 fn listening(table: &str, resolver: Option<Ipv4Addr>) -> BTreeSet<u16> {
     let socket = |line: &str| {
         let mut fields = line.split_whitespace();
@@ -48,7 +49,7 @@ fn listening(table: &str, resolver: Option<Ipv4Addr>) -> BTreeSet<u16> {
     table.lines().filter_map(socket).collect()
 }
 
-/// The kernel prints an address as words of 32 bits in the machine's byte order.
+/// Parses an address from `/proc/net`, where it is printed as 32-bit hex words in native byte order.
 fn parse_address(hex: &str) -> Option<IpAddr> {
     let word = |at: usize| u32::from_str_radix(hex.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
     if hex.len() == 8 {

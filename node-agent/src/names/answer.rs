@@ -1,4 +1,4 @@
-//! What a name of the cluster means. Pure.
+//! Resolves cluster DNS names from the catalog. Does no I/O.
 
 use dray_model::catalog::{Catalog, Service};
 use dray_model::ids::{TaskId, WorkloadName};
@@ -8,32 +8,33 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
 
-/// How long a program may use an answer again, in seconds. A service keeps its address, and tasks come and go.
+/// TTL of cluster DNS records in seconds. It is short because tasks come and go, although service IPs are
+/// stable.
 const TTL_S: u32 = 5;
 
-/// The ranges of the cluster's addresses.
+/// The cluster's address ranges for task IPs and service IPs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ranges {
     pub(super) tasks: Ipv4Net,
     pub(super) services: Ipv4Net,
 }
 
-/// What is known of a name.
+/// The result of resolving a DNS name against the catalog.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Answer {
-    /// It exists. There may be no record of the type that was asked for.
+    /// The name exists. The list is empty if it has no record of the queried type.
     Records(Vec<(u32, RData)>),
-    /// It doesn't exist.
+    /// The name doesn't exist.
     Unknown,
-    /// It is none of the cluster's.
+    /// The name is not a cluster name, so the query goes to the upstream resolvers.
     Elsewhere,
 }
 
-/// Answers a question for a name, written with a dot at the end.
+/// Resolves a DNS query against the catalog. `name` is fully qualified, with a trailing dot.
 pub(super) fn answer(catalog: &Catalog, ranges: &Ranges, name: &str, kind: RecordType) -> Answer {
     let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
     match labels.as_slice() {
-        // RFC 6761: this machine, whoever asks.
+        // RFC 6761: `localhost` names always resolve to the loopback address.
         [.., "localhost"] => records(vec![Ipv4Addr::LOCALHOST], kind),
         [host] => match find(catalog, host) {
             Some(addresses) => records(addresses, kind),
@@ -55,10 +56,12 @@ pub(super) fn answer(catalog: &Catalog, ranges: &Ranges, name: &str, kind: Recor
     }
 }
 
-/// Answers a question for a name in the `hostAliases` of the task that asks. `meaning` is what they say about the name.
+/// Resolves a name in the querying task's `hostAliases`. `meaning` is the alias target: an IP address,
+/// workload or task.
 ///
-/// Applications from Compose files listen at their own name, so that means the asking task. No answer depends on who is ready:
-/// applications keep an address for as long as they run.
+/// Applications from Compose files bind to their own name, so an alias for the task's own workload resolves
+/// to the task itself. The result never depends on readiness, because applications cache an address for as
+/// long as they run.
 pub(super) fn answer_host(catalog: &Catalog, asker: Ipv4Addr, meaning: &str, kind: RecordType) -> Answer {
     let addresses = match (meaning.parse(), service(catalog, meaning)) {
         (Ok(address), _) => Some(vec![address]),
@@ -72,10 +75,10 @@ fn service<'a>(catalog: &'a Catalog, name: &str) -> Option<&'a Service> {
     catalog.services.get(&name.parse::<WorkloadName>().ok()?)
 }
 
-/// The addresses of a workload, or of one of its tasks.
+/// Resolves a workload name or task name to its IP addresses.
 fn find(catalog: &Catalog, host: &str) -> Option<Vec<Ipv4Addr>> {
     if let Some(service) = service(catalog, host) {
-        // A job has no address that stands for all of its tasks.
+        // A job has no service IP, so use the IPs of its ready tasks.
         return Some(service.address.map_or_else(|| service.ready().collect(), |address| vec![address]));
     }
     let task: TaskId = host.parse().ok()?;
@@ -92,7 +95,7 @@ fn records(addresses: Vec<Ipv4Addr>, kind: RecordType) -> Answer {
     })
 }
 
-/// Where the tasks of a workload that are ready listen on a port with a name.
+/// SRV records for a workload's named port, one per ready task.
 fn ports(workload: &str, service: &Service, name: &str, protocol: &str, kind: RecordType) -> Answer {
     let protocol = if protocol == "_tcp" { Protocol::Tcp } else { Protocol::Udp };
     let port = service
@@ -110,7 +113,8 @@ fn ports(workload: &str, service: &Service, name: &str, protocol: &str, kind: Re
     })
 }
 
-/// The name of an address. Others know nothing of the cluster's addresses, and may take long to say so.
+/// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't know them
+/// and may be slow to fail.
 fn name_of(catalog: &Catalog, ranges: &Ranges, address: Ipv4Addr, kind: RecordType) -> Answer {
     if !ranges.tasks.contains(&address) && !ranges.services.contains(&address) {
         return Answer::Elsewhere;
@@ -145,7 +149,7 @@ mod tests {
         Catalog { services: services.collect(), ..Catalog::default() }
     }
 
-    /// What is answered, as text.
+    /// Resolves a name against the test catalog and formats the result.
     fn ask(name: &str, kind: RecordType) -> String {
         let ranges =
             Ranges { tasks: "10.88.0.0/16".parse().unwrap(), services: "10.89.0.0/16".parse().unwrap() };
@@ -188,17 +192,17 @@ mod tests {
             ("shop.", RecordType::AAAA, ""),
             ("shop-0.", RecordType::A, "10.88.0.5"),
             ("shop-1.", RecordType::A, "10.88.0.6"),
-            ("shop-9.", RecordType::A, "Elsewhere"),
+            ("shop-9.", RecordType::A, "Forward"),
             ("tasks.shop.", RecordType::A, "10.88.0.5, 10.88.0.7"),
             ("backup.", RecordType::A, "10.88.0.9"),
             ("_http._tcp.shop.", RecordType::SRV, "0 1 8080 shop-0., 0 1 8080 shop-2."),
-            ("_smtp._tcp.shop.", RecordType::SRV, "Unknown"),
+            ("_smtp._tcp.shop.", RecordType::SRV, "NxDomain"),
             ("5.0.88.10.in-addr.arpa.", RecordType::PTR, "shop-0."),
             ("2.0.89.10.in-addr.arpa.", RecordType::PTR, "shop."),
-            ("99.0.88.10.in-addr.arpa.", RecordType::PTR, "Unknown"),
-            ("8.8.8.8.in-addr.arpa.", RecordType::PTR, "Elsewhere"),
-            ("www.example.com.", RecordType::A, "Elsewhere"),
-            (".", RecordType::NS, "Elsewhere"),
+            ("99.0.88.10.in-addr.arpa.", RecordType::PTR, "NxDomain"),
+            ("8.8.8.8.in-addr.arpa.", RecordType::PTR, "Forward"),
+            ("www.example.com.", RecordType::A, "Forward"),
+            (".", RecordType::NS, "Forward"),
             ("shop.localhost.", RecordType::A, "127.0.0.1"),
         ] {
             assert_eq!(ask(name, kind), wanted, "{name} {kind}");

@@ -1,4 +1,4 @@
-//! Asks the node's own resolvers for names that aren't the cluster's, and remembers what they say.
+//! Forwards DNS queries for non-cluster names to the node's upstream resolvers, and caches the responses.
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
@@ -19,46 +19,49 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// Where the node's resolvers are listed (resolv.conf(5)).
+/// The file that lists the node's upstream resolvers (resolv.conf(5)).
 const RESOLVERS: &str = "/etc/resolv.conf";
-/// How long one resolver may take. Whoever asks us gives up after five seconds.
+/// Timeout for one upstream resolver. Clients typically give up after five seconds.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it may take if it hasn't answered the time before. A question that it can't answer must not keep it from answering others.
+/// Timeout for an upstream resolver whose previous query timed out. It is still tried, because it may answer
+/// other queries.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
-/// How many answers are remembered.
+/// Number of DNS responses cached per upstream resolver.
 const ANSWERS_KEPT: u64 = 4096;
 
-/// How many questions of one container may be on their way at a time. More are refused, so that others get answers.
+/// Maximum number of concurrent forwarded queries per container. Further queries are refused, so one
+/// container can't starve the others.
 const ASKED_MAX: usize = 100;
 
-/// Asks other resolvers.
+/// Forwards DNS queries to the node's upstream resolvers.
 #[derive(Default)]
 pub(super) struct Forwarder {
     asker: Mutex<Option<Asker>>,
-    /// How many questions each container may ask beside those that are on their way.
+    /// Per-client semaphores that limit the number of concurrent queries.
     asking: Mutex<BTreeMap<IpAddr, Arc<Semaphore>>>,
 }
 
-/// Asks the resolvers of a list.
+/// The upstream resolvers from one version of `/etc/resolv.conf`.
 #[derive(Clone)]
 struct Asker {
-    /// In their order in the list. Some networks have a first one that knows more than the others.
+    /// The resolvers in file order. Order matters: on some networks, the first one resolves names that the
+    /// others don't.
     resolvers: Arc<[One]>,
-    /// Whether the node looks for names with one label in domains of its own.
+    /// Whether the node has search domains for single-label names.
     searches: bool,
-    /// When the list was written.
+    /// Modification time of `/etc/resolv.conf` when it was read.
     written: Option<SystemTime>,
 }
 
-/// One resolver.
+/// One upstream DNS resolver.
 struct One {
     resolver: TokioResolver,
-    /// Whether it has left the last question without an answer.
+    /// Whether the last query to this resolver timed out.
     is_silent: AtomicBool,
 }
 
 impl Forwarder {
-    /// Asks for a container.
+    /// Forwards a container's query, or returns `REFUSED` if the container has too many queries in flight.
     pub(super) async fn ask(
         &self,
         client: IpAddr,
@@ -69,22 +72,22 @@ impl Forwarder {
         self.look_up(name, kind).await
     }
 
-    /// `None`: too many questions of the container are on their way.
+    /// Acquires a query permit for a client. Returns `None` if the client has too many queries in flight.
     fn turn(&self, client: IpAddr) -> Option<OwnedSemaphorePermit> {
         let mut asking = self.asking.lock();
-        // Who has none on its way is forgotten.
+        // Drop the entries of clients with no queries in flight.
         asking.retain(|_, turns| Arc::strong_count(turns) > 1);
         let turns = asking.entry(client).or_insert_with(|| Arc::new(Semaphore::new(ASKED_MAX)));
         turns.clone().try_acquire_owned().ok()
     }
 
     async fn look_up(&self, name: Name, kind: RecordType) -> (ResponseCode, Vec<Record>) {
-        // Without resolvers there are no other names.
+        // Without upstream resolvers, no external name exists.
         let unknown = (ResponseCode::NXDomain, Vec::new());
         let asker = match self.asker() {
             Ok(asker) => asker,
             Err(error) => {
-                tracing::debug!("read {RESOLVERS}: {error}");
+                tracing::debug!("failed to read {RESOLVERS}: {error}");
                 return unknown;
             }
         };
@@ -100,13 +103,13 @@ impl Forwarder {
             }
             Err(NetError::Dns(DnsError::NoRecordsFound(none))) => (none.response_code, Vec::new()),
             Err(error) => {
-                tracing::debug!(%name, "ask the node's resolvers: {error}");
+                tracing::debug!(%name, "upstream DNS query failed: {error}");
                 (ResponseCode::ServFail, Vec::new())
             }
         }
     }
 
-    /// Whom to ask. The list may have changed: it is read again then.
+    /// Returns the upstream resolvers, reloading `/etc/resolv.conf` if it has changed.
     fn asker(&self) -> io::Result<Asker> {
         let written = fs::metadata(RESOLVERS)?.modified().ok();
         let mut known = self.asker.lock();
@@ -147,13 +150,13 @@ impl Asker {
         Ok(Asker { resolvers, searches, written })
     }
 
-    /// The answer of the first resolver that gives one.
+    /// Queries the resolvers in order and returns the first response.
     async fn look_up(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
-        let mut failure = NetError::from("there is no resolver");
+        let mut failure = NetError::from("no upstream resolver is configured");
         let is_silent = |one: &&One| one.is_silent.load(Ordering::Relaxed);
         let first =
             self.resolvers.iter().map(|one| (one, if is_silent(&one) { SHORT_TIMEOUT } else { TIMEOUT }));
-        // If nobody else knows more, they have all the time.
+        // If no other resolver responds, retry the unresponsive ones with the full timeout.
         let again = self.resolvers.iter().filter(is_silent).map(|one| (one, TIMEOUT));
         for (one, patience) in first.chain(again).collect::<Vec<_>>() {
             let answer = timeout(patience, one.resolver.lookup(name.clone(), kind)).await;
@@ -171,14 +174,14 @@ impl Asker {
     }
 }
 
-/// A name that isn't complete, so that the node's domains are tried.
+/// Converts a name to a relative one, so that the node's search domains are tried.
 fn relative(name: &Name) -> Name {
     let mut name = name.clone();
     name.set_fqdn(false);
     name
 }
 
-/// An answer for the name that was asked for, if it was found in one of the node's domains.
+/// Restores the queried name in a record that was found through a search domain.
 fn renamed(mut record: Record, name: &Name, is_bare: bool) -> Record {
     if is_bare {
         record.name = name.clone();
@@ -192,7 +195,7 @@ mod tests {
     use std::net::Ipv4Addr;
     use tokio::net::UdpSocket;
 
-    /// What a resolver says to every question.
+    /// How a fake resolver responds to every query.
     #[derive(Clone, Copy)]
     enum Says {
         Nothing,
@@ -216,7 +219,7 @@ mod tests {
         server
     }
 
-    /// The question again, and the answer (RFC 1035, 4.1).
+    /// Builds a DNS response: the question section followed by the answer (RFC 1035, 4.1).
     fn answer(asked: &[u8], says: Says) -> Option<Vec<u8>> {
         let (code, address) = match says {
             Says::Nothing => return None,

@@ -1,8 +1,8 @@
-//! Finds the containers that an earlier agent has left.
+//! Adopts the containers left by a previous agent process.
 //!
-//! This only looks: no container is touched, except companions that have outlived their main container, or that a pause has missed.
-//! What was half made counts as failed. Once a leader has said what this
-//! node may run, it is removed or made again.
+//! Adoption only inspects containers, with two exceptions: it kills sidecars that outlived their main
+//! container, and freezes those that an interrupted pause missed. Half-created instances count as failed, and
+//! are removed or recreated once a leader has sent an assignment.
 
 use super::Parts;
 use crate::handle::Message;
@@ -25,22 +25,22 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Why something failed that an earlier agent had begun.
-const AGENT_RESTARTED: &str = "the node's agent was restarted meanwhile";
+/// Failure message for operations that an agent restart interrupted.
+const AGENT_RESTARTED: &str = "interrupted by a restart of the node agent";
 
-/// How long a new agent waits for the answer of a shim.
+/// How long a restarted agent waits for a shim to respond.
 const SHIM_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before an instance is looked at again whose shim didn't say enough.
+/// Delay before inspecting an instance again when its state could not be determined.
 const SILENT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Looks at every instance on this node.
+/// Inspects every instance on this node and returns the observed state.
 pub(crate) async fn adopt(parts: &Parts, assignment: &Assignment) -> Result<Observed> {
-    // Sidecars count too: an agent may have died while it replaced their main container.
+    // Include sidecars: the previous agent may have died while replacing their main container.
     let mut ids = BTreeSet::new();
-    for name in parts.life.machine.runtime.list().context("list the containers")? {
+    for name in parts.life.machine.runtime.list().context("failed to list containers")? {
         match instance_of(name.as_str()) {
             Some(id) => ids.extend([id]),
-            None => tracing::warn!("leave the container {name} alone: its name is not that of an instance"),
+            None => tracing::warn!("ignoring container {name}: its name is not a valid instance ID"),
         }
     }
     let instances = join_all(ids.iter().map(|id| look(parts, id, assignment))).await;
@@ -49,7 +49,8 @@ pub(crate) async fn adopt(parts: &Parts, assignment: &Assignment) -> Result<Obse
     Ok(observed)
 }
 
-/// Looks at one instance. If its shim doesn't say enough, the node task is told later to look again.
+/// Determines one instance's state from its shims. If that is inconclusive, the node actor is notified later
+/// to inspect it again.
 pub(crate) async fn look(parts: &Parts, id: &InstanceId, assignment: &Assignment) -> Instance {
     let machine = &parts.life.machine;
     let found = async { anyhow::Ok((find(machine, id).await?, companions(machine, id).await?)) };
@@ -78,7 +79,7 @@ pub(crate) async fn look(parts: &Parts, id: &InstanceId, assignment: &Assignment
     instance
 }
 
-/// The states of the companions that haven't finished. `None` for one whose shim is gone.
+/// The states of the secondary containers that haven't finished. An entry is `None` if its shim has exited.
 async fn companions(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<State>>> {
     let mut states = Vec::new();
     for member in active(machine, id)?.iter().skip(1) {
@@ -90,7 +91,8 @@ async fn companions(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<Sta
     Ok(states)
 }
 
-/// The state of a task as if it had one container. It is restored only when all of its containers are.
+/// Merges the states of a task's containers into one. The task counts as restored only when all its
+/// containers are.
 fn as_one(mut main: State, companions: &[Option<State>]) -> State {
     for companion in companions {
         main.filling |= main.exit.is_none() && companion.as_ref().is_some_and(|state| state.filling);
@@ -98,7 +100,7 @@ fn as_one(mut main: State, companions: &[Option<State>]) -> State {
             main.held = match companion {
                 Some(state) if state.started_at_ms.is_some() => main.held,
                 Some(state) if state.phase == Phase::Restoring => state.held,
-                // As a restore that was cut short.
+                // Treat this as an interrupted restore.
                 Some(_) | None => Some(Hook::SetupNamespaces),
             };
         }
@@ -106,12 +108,13 @@ fn as_one(mut main: State, companions: &[Option<State>]) -> State {
     main
 }
 
-/// The state of an instance of which nobody knows whether it runs. Nothing may be done to it until that is known.
+/// Marks an instance's state as unknown and schedules another inspection. No action may be taken on the
+/// instance until then.
 fn silent(parts: &Parts, id: &InstanceId) -> Instance {
     let (life, id) = (parts.life.clone(), id.clone());
     tokio::spawn(async move {
         tokio::time::sleep(SILENT_PAUSE).await;
-        // Whatever the answer is, the node task looks itself.
+        // Ignore the result: the node actor inspects the instance itself.
         let _ = find(&life.machine, &id).await;
         life.node.tell(Message::Found(id)).await;
     });
@@ -126,7 +129,8 @@ fn live(
     assignment: &Assignment,
 ) -> Instance {
     if state.phase == Phase::Restoring && state.held.is_none() {
-        // CRIU works on without the agent. In a moment it either waits in its last hook, or the container runs.
+        // CRIU continues without the agent. Soon it will either wait in its last hook, or the container will
+        // be running.
         return silent(parts, id);
     }
     if (state.phase == Phase::Running || state.held == Some(Hook::PostRestore))
@@ -148,7 +152,8 @@ fn live(
         Phase::Running if recall_pause(&parts.life.machine, id, state.paused) => {
             Instance { pause: Pause::On, ..Instance::new(Stage::Running, unix_ms()) }
         }
-        // A move or a checkpoint has frozen the container. The leader's word decides what becomes of it.
+        // The container was frozen for a migration or checkpoint. The leader's next assignment decides
+        // whether it is thawed.
         Phase::Running if state.paused => Instance::new(Stage::Frozen, unix_ms()),
         Phase::Running => Instance::new(Stage::Running, state.started_at_ms.unwrap_or_else(unix_ms)),
         Phase::Restoring if state.held == Some(Hook::PostRestore) => {
@@ -169,7 +174,7 @@ fn live(
     instance
 }
 
-/// The state of an instance that was to come here by a migration.
+/// The observed state of an instance that was migrating to this node.
 fn target(stage: Stage, id: &InstanceId, assignment: &Assignment, failure: Option<&str>) -> Instance {
     let mut instance = Instance::new(stage, unix_ms());
     let migration = assignment.migrations.values().find(|m| m.side == Side::Target && m.task.task == id.task);
@@ -182,7 +187,7 @@ fn target(stage: Stage, id: &InstanceId, assignment: &Assignment, failure: Optio
     instance
 }
 
-/// The state of an instance whose shim or container is gone.
+/// The observed state of an instance whose shim or container has exited.
 fn dead(state: Option<&State>) -> Instance {
     let Some(state) = state else { return failed(AGENT_RESTARTED.into()) };
     let exit = state.exit.as_ref().map_or_else(lost, model_exit);
@@ -200,14 +205,14 @@ fn failed(message: String) -> Instance {
     instance
 }
 
-/// Deletes the network links of instances that are gone.
+/// Deletes the veth links of instances that no longer exist.
 async fn sweep_links(machine: &Machine, observed: &Observed) {
     let Ok(network) = machine.network() else { return };
     let known: BTreeSet<String> = observed.instances.keys().map(|id| runtime_id(id).to_string()).collect();
     let ends = network.host_ends().await.unwrap_or_default();
     for end in ends.iter().filter(|end| end.instance.as_ref().is_none_or(|name| !known.contains(name))) {
         if let Err(error) = network.delete_host_end(end).await {
-            tracing::warn!(link = end.link, "delete the link: {:#}", anyhow::Error::from(error));
+            tracing::warn!(link = end.link, "failed to delete stale veth link: {:#}", anyhow::Error::from(error));
         }
     }
 }

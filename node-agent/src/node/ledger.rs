@@ -1,14 +1,15 @@
-//! The ledger: what this node has accepted from a leader. It is written before anything is done by it.
+//! Persists the assignment that this node has accepted from a leader. The agent writes it before acting on
+//! it.
 //!
-//! A restarted agent learns from the ledger what its containers are, before any scheduler answers. The ledger gives
-//! no right to start anything; only a leader's word in a session does. It may also be out of date: if it can't be
-//! written, because a directory is full, the agent goes on all the same. So whatever can't be undone waits for an
-//! assignment of a leader, whose generation isn't zero.
+//! A restarted agent uses the persisted assignment to identify its containers before any scheduler responds.
+//! It doesn't authorize starting anything; only an assignment from a live session does. It may also be stale,
+//! because the agent continues if a write fails on a full disk. So irreversible actions wait for an
+//! assignment from a leader, which has a nonzero generation.
 //!
-//! There are two main files. One has the node's place in the cluster, which never changes; it is synced to the disk. The
-//! other has the assignment. Containers don't outlive a reboot, and the assignment needn't, either: it lies in the
-//! run directory and isn't synced, because frozen tasks would have to wait for the disk. Only its log position is copied
-//! to a third file a moment later, so that a rebooted node still knows its cluster, and how far that had come.
+//! `ledger.json` holds the node's addressing, which never changes, and is synced to disk. `assignment.json`
+//! is in the run directory and isn't synced: containers don't survive a reboot anyway, and frozen tasks would
+//! have to wait for the disk. The assignment's log position is copied to `position.json` shortly afterwards,
+//! so that a rebooted node still knows its cluster and how far the log had advanced.
 
 use crate::machine::{Place, private_dir};
 use anyhow::{Context, Result};
@@ -21,35 +22,34 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// The files of the ledger.
+/// On-disk store for the node's cluster membership, assignment and log position.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     dir: PathBuf,
     run_dir: PathBuf,
     boot_id: String,
-    /// What the synced file says, once that is known.
+    /// The membership last synced to disk by this process, used to skip redundant writes.
     synced: Mutex<Option<Standing>>,
 }
 
-/// What both files say together.
+/// The node's persisted state: its cluster membership and its last assignment.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Page {
-    /// What outlives a reboot.
     pub(crate) standing: Standing,
-    /// The last assignment since the machine has booted.
+    /// The last assignment accepted since the machine booted.
     pub(crate) assignment: Assignment,
 }
 
-/// The content of the file that outlives a reboot.
+/// The node's cluster membership, which survives a reboot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Standing {
-    /// This node's place in the cluster, once that is known.
+    /// The node's addressing in the overlay network. `None` until the node has joined.
     pub(crate) place: Option<Place>,
-    /// How long a lease lasts, in milliseconds. Zero while that is unknown.
+    /// Lease duration in milliseconds. Zero until known.
     pub(crate) lease_ms: u64,
 }
 
-/// The content of the file that doesn't outlive a reboot. It counts only if the machine still has this boot id.
+/// The contents of `assignment.json`, which are valid only while the machine has the same boot ID.
 #[derive(Serialize, Deserialize)]
 struct Accepted {
     boot_id: String,
@@ -57,11 +57,11 @@ struct Accepted {
 }
 
 impl Ledger {
-    /// Opens the ledger. The first directory is made, and only root may enter it. The second must be there.
+    /// Opens the store. `dir` is created with root-only access; `run_dir` must already exist.
     pub(crate) fn open(dir: PathBuf, run_dir: PathBuf) -> Result<Ledger> {
         private_dir(&dir)?;
         let boot_id =
-            std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("read the boot id")?;
+            std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("failed to read the boot ID")?;
         Ok(Ledger { dir, run_dir, boot_id: boot_id.trim().into(), synced: Mutex::default() })
     }
 
@@ -77,13 +77,13 @@ impl Ledger {
         self.run_dir.join("assignment.json")
     }
 
-    /// Reads the ledger. It is empty if there was none. The assignment's generation is set to zero, because no leader
-    /// says it now.
+    /// Reads the persisted state, or an empty one if there is none. The assignment's generation is reset to
+    /// zero, because no leader has confirmed it.
     pub(crate) fn read(&self) -> Result<Page> {
         let standing: Standing = read(&self.standing_path())?.unwrap_or_default();
         let accepted = read::<Accepted>(&self.assignment_path()).unwrap_or_else(|error| {
-            // Only a loss of power leaves a damaged file, and after that no container runs.
-            tracing::warn!("read the last assignment; begin without it: {error:#}");
+            // Only a power loss corrupts this file, and no container survives one.
+            tracing::warn!("failed to read the persisted assignment; starting without it: {error:#}");
             None
         });
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
@@ -92,13 +92,13 @@ impl Ledger {
         Ok(Page { standing, assignment: Assignment { generation: 0, position, ..assignment } })
     }
 
-    /// Makes an assignment's log position outlive a reboot. This waits for the disk.
+    /// Durably writes an assignment's log position so that it survives a reboot. Blocks on fsync.
     pub(crate) fn write_position(&self, position: &LogPosition) -> Result<()> {
         replace(&self.position_path(), position, replace_file_durably)
     }
 
-    /// Writes the ledger. If the agent is killed meanwhile, each file is the old one or the new. If the directory of
-    /// one file is full, the other one is written all the same.
+    /// Persists the state. Each file is replaced atomically, and a failure to write one doesn't prevent
+    /// writing the other.
     pub(crate) fn write(&self, page: &Page) -> Result<()> {
         let accepted = Accepted { boot_id: self.boot_id.clone(), assignment: page.assignment.clone() };
         let written = replace(&self.assignment_path(), &accepted, replace_file);
@@ -115,26 +115,26 @@ impl Ledger {
     }
 }
 
-/// Reads a file, if it exists.
+/// Reads and parses a JSON file. Returns `None` if the file doesn't exist.
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     match std::fs::read(path) {
         Ok(bytes) => {
             let content = serde_json::from_slice(&bytes);
-            content.map(Some).with_context(|| format!("understand {}", path.display()))
+            content.map(Some).with_context(|| format!("failed to parse {}", path.display()))
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
+        Err(error) => Err(error).with_context(|| format!("failed to read {}", path.display())),
     }
 }
 
-/// `put` replaces the file, durably or not.
+/// Serializes `content` as JSON and replaces the file using `put`, which decides whether the write is synced.
 fn replace(
     path: &Path,
     content: &impl Serialize,
     put: fn(&Path, &[u8]) -> std::io::Result<()>,
 ) -> Result<()> {
-    let bytes = serde_json::to_vec(content).context("encode the ledger")?;
-    put(path, &bytes).with_context(|| format!("write {}", path.display()))
+    let bytes = serde_json::to_vec(content).context("failed to serialize the node state")?;
+    put(path, &bytes).with_context(|| format!("failed to write {}", path.display()))
 }
 
 #[cfg(test)]

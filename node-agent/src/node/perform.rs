@@ -1,6 +1,7 @@
-//! Performs one action on one instance, and tells the node task what came of it.
+//! Performs one reconciler action on one instance, and reports the outcome to the node actor.
 //!
-//! Every action can be repeated after a crash, because each of its steps first looks at what is there.
+//! Actions are idempotent and can be repeated after a crash, because each step first checks the current
+//! state.
 
 use crate::life::{self, Life};
 use crate::probe::{self, Turns};
@@ -15,37 +16,38 @@ use dray_model::ids::InstanceId;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// The parts of the agent that perform actions. Cheap to clone.
+/// The agent components that perform reconciler actions. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Parts {
     pub(crate) source: Source,
     pub(crate) life: Life,
     pub(crate) target: Target,
-    /// A container isn't asked whether it works while it is copied.
+    /// Locks that keep health probes from running while a container is migrated, checkpointed or being
+    /// paused.
     pub(crate) turns: Turns,
 }
 
-/// The name of an action in the log.
+/// An action's name for log messages.
 pub(crate) fn name(action: &Action) -> &'static str {
     match action {
         Action::Start(_) => "start",
         Action::Stop { .. } => "stop",
-        Action::StopSidecar(_) => "stop a sidecar",
-        Action::StartSidecar(..) => "restart a sidecar",
+        Action::StopSidecar(_) => "stop sidecar",
+        Action::StartSidecar(..) => "restart sidecar",
         Action::Remove => "remove",
         Action::Pause => "pause",
         Action::Unpause => "unpause",
         Action::Prepare(_) => "prepare",
         Action::Send(_) => "send",
-        Action::Take(_) => "take a checkpoint",
+        Action::Take(_) => "take checkpoint",
         Action::Release => "release",
-        Action::Lend => "lend",
+        Action::Lend => "serve post-copy pages",
         Action::Thaw => "thaw",
         Action::Cancel => "cancel",
     }
 }
 
-/// Performs an action, and tells the node task what came of it.
+/// Performs an action and reports the outcome to the node actor.
 pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel: CancellationToken) {
     let ends_a_transfer = matches!(action, Action::Release | Action::Thaw | Action::Remove | Action::Take(_));
     let event = match action {
@@ -56,8 +58,8 @@ pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel
                     let standing = probe::admit(&parts.life.machine, &id, &task).await;
                     parts.life.node.happened(&id, Event::Examined(standing)).await;
                     parts.life.node.happened(&id, Event::Started).await;
-                    // From now on the container's end may be told. If nobody watches it any more, its end was told
-                    // already.
+                    // The container's exit may be reported from now on. If the watcher is gone, it has
+                    // already reported the exit.
                     let _ = tell.send(());
                     None
                 }
@@ -99,7 +101,7 @@ pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel
         Action::Release => Some(receive::release(&parts.target, &id).await),
         Action::Thaw => Some(send::thaw(&parts.source, &id).await),
         Action::Remove => Some(life::remove(&parts.life, &id).await),
-        // The container's end is told by its shim.
+        // The shim reports the container's exit.
         Action::Stop { signal, grace } => life::stop(&parts.life, &id, signal, grace).await,
         Action::Lend => {
             send::lend(&parts.source, &id).await;
@@ -114,13 +116,13 @@ pub(crate) async fn perform(parts: Parts, id: InstanceId, action: Action, cancel
         parts.life.node.happened(&id, event).await;
     }
     if ends_a_transfer {
-        // A transfer takes much memory. It is given back to the machine.
+        // A transfer allocates a lot of memory, so return the freed heap to the OS.
         tokio::task::spawn_blocking(trim_heap);
     }
 }
 
-/// Makes a task's container run, from its image or from a checkpoint. The container's end is told only after `told`
-/// has come.
+/// Starts a task from its image, or restores it from a checkpoint. The task's exit is not reported until
+/// `told` fires.
 async fn start(
     parts: &Parts,
     id: &InstanceId,
@@ -129,16 +131,16 @@ async fn start(
 ) -> Result<()> {
     let Some(checkpoint) = &task.restore else { return life::start(&parts.life, id, task, told).await };
     let restored = receive::revive(&parts.target, id, (task, checkpoint), told).await;
-    restored.with_context(|| format!("restore checkpoint {checkpoint}"))
+    restored.with_context(|| format!("failed to restore checkpoint {checkpoint}"))
 }
 
-/// Works until the work is done or cancelled. What cancelled work leaves behind is removed by the next action.
+/// Runs `work` until it completes or is cancelled. The next action cleans up after cancelled work.
 async fn cancellable<F>(cancel: &CancellationToken, work: F) -> Result<()>
 where
     F: Future<Output = Result<()>>,
 {
     tokio::select! {
         done = work => done,
-        () = cancel.cancelled() => Err(anyhow!("no longer wanted")),
+        () = cancel.cancelled() => Err(anyhow!("cancelled because the assignment changed")),
     }
 }

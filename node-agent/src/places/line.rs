@@ -1,7 +1,8 @@
-//! The stream to a scheduler that tells where addresses are.
+//! The subscription stream on which a scheduler sends endpoint locations and catalog updates.
 //!
-//! Any scheduler will do. A node begins with one that its name chooses, so that the nodes share them out, and goes on to the next whenever
-//! one is lost. All of them refuse to answer while none knows a leader; then the node asks for what they last knew.
+//! Any scheduler can serve the stream. A node picks the first one by hashing its own name, which spreads the
+//! load, and fails over to the next. Schedulers reject subscriptions while they know no leader; once all have
+//! failed, the node accepts stale data.
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
@@ -19,23 +20,24 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Streaming;
 
-/// How long a scheduler may take to begin.
+/// Timeout for a scheduler to accept the subscription stream.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The shortest and the longest pause after all schedulers have failed.
+/// Minimum and maximum backoff after all schedulers have failed.
 const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
-/// Wishes that may wait for a scheduler.
+/// Maximum number of subscription changes queued for the scheduler.
 const QUEUE: usize = 64;
 
-/// What comes from the schedulers.
+/// An event on the endpoint subscription stream.
 #[derive(Debug)]
 pub(super) enum News {
-    /// A scheduler listens. It knows nothing of what was wished before.
+    /// A new stream was established. The scheduler knows nothing of earlier subscriptions.
     Connected(Line),
-    /// The scheduler tells where addresses are.
+    /// The scheduler sent endpoint locations.
     Told(Places),
 }
 
-/// Says to a scheduler what is to be followed. Dropping it has another one called.
+/// Handle for changing the subscribed addresses. Dropping it closes the stream and triggers failover to the
+/// next scheduler.
 #[derive(Debug)]
 pub(super) struct Line {
     wishes: mpsc::Sender<FollowRequest>,
@@ -43,7 +45,8 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// Says what is to be followed from now on, and what isn't. If the scheduler is lost, the next one is told everything.
+    /// Sends the addresses to subscribe to and unsubscribe from. Errors are ignored, because the next
+    /// scheduler gets the full set.
     pub(super) async fn wish(&self, wish: Wish) {
         if wish != Wish::default() {
             let _ = self.wishes.send(wish.into()).await;
@@ -51,25 +54,26 @@ impl Line {
     }
 }
 
-/// Keeps a line for ever.
+/// Keeps a subscription stream open for the lifetime of the agent, failing over between schedulers.
 pub(super) async fn keep(machine: Machine, node: NodeHandle, news: mpsc::Sender<News>) {
     let schedulers = &machine.config.schedulers;
     let mut next = first_of(schedulers.len(), machine.config.name.as_str());
     let (mut failures, mut pause) = (0_usize, PAUSES[0]);
     let mut seen = None;
     loop {
-        // Once another leader has admitted this node, its log counts, even if it lacks what an earlier stream has told.
+        // Once another leader has admitted this node, its log is authoritative, even if it lacks entries seen
+        // on an earlier stream.
         let assigned = node.assignment().position;
         let is_current =
             |told: &LogPosition| assigned.is_some_and(|assigned| assigned.leadership == told.leadership);
         seen = LogPosition::latest([seen.filter(is_current), assigned]);
         let scheduler = schedulers[next % schedulers.len()];
-        // By then each was asked for what is true now.
+        // Accept stale data only after every scheduler has failed to provide current data.
         let accept_old = failures >= schedulers.len();
         match talk(&machine, scheduler, accept_old, &mut seen, &news).await {
             Ok(()) => (failures, pause) = (0, PAUSES[0]),
             Err(error) => {
-                tracing::debug!(%scheduler, accept_old, "ask another one where addresses are: {error:#}");
+                tracing::debug!(%scheduler, accept_old, "endpoint subscription failed; trying the next scheduler: {error:#}");
                 failures += 1;
             }
         }
@@ -81,12 +85,13 @@ pub(super) async fn keep(machine: Machine, node: NodeHandle, news: mpsc::Sender<
     }
 }
 
-/// The scheduler that a node calls first.
+/// The index of the scheduler that a node tries first, derived from the node's name.
 fn first_of(schedulers: usize, node: &str) -> usize {
     node.bytes().map(usize::from).sum::<usize>() % schedulers
 }
 
-/// Calls a scheduler and passes on what it tells. An error if it has told nothing. A scheduler whose log lacks `seen` refuses.
+/// Subscribes to a scheduler and forwards its updates. Fails if no update arrived. A scheduler whose log
+/// lacks `seen` rejects the subscription.
 async fn talk(
     machine: &Machine,
     scheduler: SocketAddr,
@@ -99,7 +104,7 @@ async fn talk(
     wishes.send(Wish { seen: *seen, accept_old, catalog: true, ..Wish::default() }.into()).await?;
     let mut client = PlacesClient::new(channel);
     let told = timeout(BEGIN_TIMEOUT, client.follow(ReceiverStream::new(wished))).await;
-    let told = told.context("it doesn't answer")??.into_inner();
+    let told = told.context("timed out waiting for the scheduler")??.into_inner();
     let closed = CancellationToken::new();
     let line = Line { wishes, _open: closed.clone().drop_guard() };
     news.send(News::Connected(line)).await?;
@@ -114,10 +119,10 @@ async fn listen(
 ) -> Result<()> {
     let mut has_told = false;
     loop {
-        // What is half read when the line is closed is told again by the next scheduler.
+        // Cancel-safe: if a partly read update is lost, the next scheduler sends it again.
         let heard = tokio::select! {
             heard = told.message() => heard,
-            () = closed.cancelled() => return Err(anyhow!("it has left a question without an answer")),
+            () = closed.cancelled() => return Err(anyhow!("scheduler did not resolve an address in time")),
         };
         match heard {
             Ok(Some(places)) => {
@@ -126,7 +131,7 @@ async fn listen(
                 news.send(News::Told(places)).await?;
             }
             Ok(None) | Err(_) if has_told => return Ok(()),
-            Ok(None) => return Err(anyhow!("it has ended the stream")),
+            Ok(None) => return Err(anyhow!("scheduler closed the stream")),
             Err(status) => return Err(anyhow!("{}: {}", status.code(), status.message())),
         }
         has_told = true;

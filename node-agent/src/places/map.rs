@@ -1,7 +1,9 @@
-//! What this node knows of where addresses are. Decides which address the kernel is to send where, and which ones to ask for.
+//! This node's cache of endpoint locations. Decides which node each address is routed to, and which addresses
+//! to subscribe to.
 //!
-//! The leader's assignment names the tasks that move to or from here, and a few nodes. Of all
-//! other addresses a scheduler tells those that this node follows. Both say as of which index of the log, and the later word counts.
+//! The leader's assignment locates the tasks migrating to or from this node, and a few nodes. A scheduler
+//! reports the location of every other subscribed address. Both carry a Raft log index, and the higher index
+//! wins.
 
 use dray_model::assignment::Assignment;
 use dray_model::places::{Places, Wish};
@@ -9,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-/// How long nothing has been sent to an address that is followed no more.
+/// An address is unsubscribed after nothing has been sent to it for this long.
 const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Where an address is.
+/// The location of an overlay IP address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
-    /// Nobody has said it yet, or nobody has the address.
+    /// The address is not resolved yet, or not in use.
     Unknown,
     /// On this node.
     Here,
@@ -23,36 +25,36 @@ pub(super) enum Place {
     There(Ipv4Addr),
 }
 
-/// What a scheduler told.
+/// A location reported by a scheduler: the node's underlay address, as of a Raft log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Told {
     node: Ipv4Addr,
     index: u64,
 }
 
-/// Where addresses are, by their underlay addresses.
+/// Maps overlay IP addresses to the underlay addresses of their nodes.
 #[derive(Debug)]
 pub(super) struct Map {
-    /// This node.
+    /// This node's underlay address.
     here: Ipv4Addr,
-    /// What the assignment says.
+    /// Locations from the current assignment.
     assigned: BTreeMap<Ipv4Addr, Ipv4Addr>,
     generation: u64,
-    /// What is followed; `None`: not told yet.
+    /// Subscribed addresses, with `None` until a scheduler has reported the location.
     followed: BTreeMap<Ipv4Addr, Option<Told>>,
-    /// What the schedulers haven't been asked yet.
+    /// Subscription changes not yet sent to a scheduler.
     wish: Wish,
 }
 
 impl Map {
-    /// Begins with the addresses that an earlier agent has directed to other nodes.
+    /// Creates a map seeded with the kernel routes that a previous agent process installed.
     pub(super) fn new(here: Ipv4Addr, directed: BTreeMap<Ipv4Addr, Ipv4Addr>) -> Map {
         let told = |(address, node)| (address, Some(Told { node, index: 0 }));
         let followed = directed.into_iter().map(told).collect();
         Map { here, assigned: BTreeMap::new(), generation: 0, followed, wish: Wish::default() }
     }
 
-    /// Where an address is.
+    /// Looks up an address. If the assignment and a scheduler both locate it, the higher log index wins.
     pub(super) fn find(&self, address: Ipv4Addr) -> Place {
         let told = self.followed.get(&address).copied().flatten();
         let node = match (self.assigned.get(&address), told) {
@@ -64,18 +66,18 @@ impl Map {
         if node == self.here { Place::Here } else { Place::There(node) }
     }
 
-    /// What to ask a scheduler that knows nothing of what others were asked: everything.
+    /// Returns the complete subscription for a new scheduler connection, and clears the pending changes.
     pub(super) fn whole_wish(&mut self) -> Wish {
         self.wish = Wish::default();
         Wish { follow: self.followed.keys().copied().collect(), ..Wish::default() }
     }
 
-    /// What to ask a scheduler besides what it was asked already.
+    /// Takes the subscription changes that have not been sent yet.
     pub(super) fn next_wish(&mut self) -> Wish {
         std::mem::take(&mut self.wish)
     }
 
-    /// Somebody here wants to reach an address that is unknown.
+    /// Subscribes to an address, unless it is already subscribed.
     pub(super) fn follow(&mut self, address: Ipv4Addr) {
         self.followed.entry(address).or_insert_with(|| {
             self.wish.follow.insert(address);
@@ -83,7 +85,7 @@ impl Map {
         });
     }
 
-    /// An address needn't be followed any more.
+    /// Unsubscribes from an address.
     pub(super) fn leave(&mut self, address: Ipv4Addr) {
         if self.followed.remove(&address).is_some() {
             self.wish.follow.remove(&address);
@@ -91,11 +93,11 @@ impl Map {
         }
     }
 
-    /// Takes in an assignment. Returns the addresses of which it says something new.
+    /// Applies a new assignment. Returns the addresses that it adds, relocates or drops.
     ///
-    /// One that it names no more is followed from now on: its move is over, and somebody may be talking to it. It stays where it
-    /// is until a scheduler tells more. A task that was here may have moved away while this node was told something else, so that
-    /// only a scheduler can say where it is.
+    /// An address dropped from the assignment is subscribed to, because its migration is over and local tasks
+    /// may still be talking to it. It keeps its last location until a scheduler reports a newer one. A
+    /// formerly local address becomes unknown: the task may have migrated without this node seeing where to.
     pub(super) fn assign(&mut self, assignment: &Assignment) -> BTreeSet<Ipv4Addr> {
         let nodes = assignment.peers.values().map(|peer| (peer.overlay_ip, peer.underlay_ip));
         let tasks = assignment.tasks.values().map(|task| (task.ip, self.here));
@@ -119,17 +121,17 @@ impl Map {
         self.assigned.iter().filter(is_new).map(|(address, _)| address).chain(gone).copied().collect()
     }
 
-    /// Lets any scheduler's answer replace what was told so far.
+    /// Resets the stored log indexes, so that any scheduler's update replaces the cached locations.
     pub(super) fn forget_indexes(&mut self) {
         self.followed.values_mut().flatten().for_each(|told| told.index = 0);
     }
 
-    /// Takes in what a scheduler tells. An address that nobody has, or this node, is followed no more: whoever wants to reach it asks
-    /// again.
+    /// Applies a scheduler's update. Addresses that are unused or local are unsubscribed, and the next lookup
+    /// subscribes again.
     pub(super) fn tell(&mut self, places: &Places) {
         for (address, node) in &places.nodes {
             let Some(told) = self.followed.get_mut(address) else { continue };
-            // A scheduler that is behind the one before will come to it.
+            // Ignore an update from a scheduler that lags behind the previous one. It will catch up.
             if told.is_some_and(|told| told.index > places.index) {
                 continue;
             }
@@ -140,7 +142,8 @@ impl Map {
         }
     }
 
-    /// Follows no more what nobody here has sent to for a long time; `idle` says for how long. Returns these addresses.
+    /// Unsubscribes from addresses idle for [`IDLE_MAX`] and returns them. `idle` has the time since each
+    /// address was last used.
     pub(super) fn leave_idle(&mut self, idle: &BTreeMap<Ipv4Addr, Duration>) -> BTreeSet<Ipv4Addr> {
         let is_idle = |address: &Ipv4Addr| idle.get(address).is_none_or(|idle| *idle >= IDLE_MAX);
         let known = self.followed.iter().filter(|(_, told)| told.is_some());
@@ -163,7 +166,7 @@ mod tests {
         Map::new(HERE, directed.iter().copied().collect())
     }
 
-    /// An assignment that names where the task is, or doesn't.
+    /// An assignment that locates the test task on `node`, or doesn't mention it.
     fn assigned(generation: u64, node: Option<Ipv4Addr>) -> Assignment {
         let routes = node.map(|node| (TASK, node)).into_iter().collect();
         Assignment { generation, routes, ..Assignment::default() }
@@ -188,7 +191,7 @@ mod tests {
         map.follow(TASK);
         assert_eq!((map.next_wish(), map.next_wish()), (follow(), Wish::default()));
         map.follow(TASK);
-        assert_eq!(map.next_wish(), Wish::default(), "it was asked for already");
+        assert_eq!(map.next_wish(), Wish::default(), "already subscribed");
         for node in [NODE_2, NODE_3] {
             map.tell(&told(5, Some(node)));
             assert_eq!((map.find(TASK), map.next_wish()), (Place::There(node), Wish::default()));
@@ -205,7 +208,7 @@ mod tests {
             map.tell(&told(5, node));
             assert_eq!((map.find(TASK), map.next_wish()), (Place::Unknown, leave()));
             map.follow(TASK);
-            assert_eq!(map.next_wish(), follow(), "it may have somebody by now");
+            assert_eq!(map.next_wish(), follow(), "the address may be in use by now");
         }
     }
 
@@ -215,7 +218,7 @@ mod tests {
             let mut map = map(&[(TASK, NODE_2)]);
             map.assign(&assigned(generation, Some(NODE_2)));
             map.tell(&told(index, Some(NODE_3)));
-            assert_eq!(map.find(TASK), place, "assigned at {generation}, told at {index}");
+            assert_eq!(map.find(TASK), place, "assigned at {generation}, reported at {index}");
         };
         check(5, 6, Place::There(NODE_3));
         check(7, 6, Place::There(NODE_2));
@@ -223,7 +226,7 @@ mod tests {
         map.follow(TASK);
         map.tell(&told(6, Some(NODE_3)));
         map.tell(&told(5, Some(NODE_2)));
-        assert_eq!(map.find(TASK), Place::There(NODE_3), "a scheduler that is behind takes nothing back");
+        assert_eq!(map.find(TASK), Place::There(NODE_3), "a lagging scheduler must not revert the location");
     }
 
     #[test]
@@ -236,8 +239,8 @@ mod tests {
         assert_eq!((map.find(TASK), map.next_wish()), (Place::There(NODE_2), follow()));
     }
 
-    /// When a task leaves, this node forwards its last packets and enters the task's new node in the kernel. If the address
-    /// weren't followed, that entry would become wrong with the task's next move.
+    /// When a task migrates away, this node forwards its last packets and adds a kernel entry for its new
+    /// node. Without a subscription, that entry would go stale at the task's next migration.
     #[test]
     fn who_has_left_is_followed_even_if_nothing_was_heard_of_its_move() {
         for known in [&[][..], &[(TASK, NODE_3)]] {
@@ -259,6 +262,6 @@ mod tests {
         assert_eq!(map.leave_idle(&[(TASK, Duration::from_secs(600))].into()), [TASK].into());
         assert_eq!((map.find(TASK), map.next_wish()), (Place::Unknown, leave()));
         map.follow(TASK);
-        assert_eq!(map.leave_idle(&BTreeMap::new()), [].into(), "somebody waits for it");
+        assert_eq!(map.leave_idle(&BTreeMap::new()), [].into(), "a lookup is still pending");
     }
 }

@@ -1,4 +1,4 @@
-//! Questions that wait until it is known where their address is.
+//! Address lookups that are waiting for a scheduler to report the endpoint's location.
 
 use container_network::Question;
 use std::collections::BTreeMap;
@@ -6,12 +6,13 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a question waits. ARP gives up after three seconds.
+/// How long an address lookup stays pending. ARP gives up after three seconds.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// How much may wait, in bytes. What is more is lost, and its sender repeats it.
+/// Maximum total size of pending lookups in bytes. Further packets are dropped, and their senders retransmit
+/// them.
 const WAITING_MAX: usize = 4 << 20;
 
-/// The questions about each address.
+/// Pending lookups, grouped by destination address.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     addresses: BTreeMap<Ipv4Addr, Asked>,
@@ -25,7 +26,7 @@ struct Asked {
 }
 
 impl Waiting {
-    /// Has a question wait.
+    /// Queues a lookup, or drops it if the queue is full.
     pub(super) fn add(&mut self, question: Question, now: Instant) {
         let new = || Asked { since: now, questions: Vec::new() };
         let asked = self.addresses.entry(question.address()).or_insert_with(new);
@@ -35,19 +36,19 @@ impl Waiting {
         }
     }
 
-    /// Takes the questions about an address.
+    /// Removes and returns the pending lookups for an address.
     pub(super) fn take(&mut self, address: Ipv4Addr) -> Vec<Question> {
         let questions = self.addresses.remove(&address).map(|asked| asked.questions).unwrap_or_default();
         self.bytes -= questions.iter().map(Question::size).sum::<usize>();
         questions
     }
 
-    /// Since when the oldest question has waited.
+    /// When the oldest pending lookup was queued.
     pub(super) fn oldest(&self) -> Option<Instant> {
         self.addresses.values().map(|asked| asked.since).min()
     }
 
-    /// Drops questions that have waited for too long. Returns their addresses.
+    /// Drops the lookups that have timed out, and returns their addresses.
     pub(super) fn give_up(&mut self, now: Instant) -> Vec<Ipv4Addr> {
         let late = self.addresses.iter().filter(|(_, asked)| now - asked.since > QUESTION_TIMEOUT);
         let late: Vec<Ipv4Addr> = late.map(|(address, _)| *address).collect();

@@ -1,4 +1,4 @@
-//! Asks one question, and puts what went wrong into words.
+//! Runs a single HTTP, TCP, exec or gRPC health check and describes any failure.
 
 use super::turns::Turn;
 use super::{command, http};
@@ -14,12 +14,13 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// Whether a container is frozen, so that it can't answer. If nobody knows, it isn't.
+/// Whether a container is frozen and so can't respond to probes. Returns false if the state can't be read.
 pub(super) fn is_frozen(machine: &Machine, id: &Member) -> bool {
     machine.cgroups.instance(&runtime_id(id)).is_frozen().unwrap_or_default()
 }
 
-/// Asks a container. If this is dropped, the question is called off. The turn is over when nothing is left of the question.
+/// Runs one health check. Dropping the future aborts the check. `turn` is released only after the check is
+/// fully cleaned up.
 pub(super) async fn ask(
     machine: &Machine,
     (id, ip): (&Member, Ipv4Addr),
@@ -39,15 +40,15 @@ pub(super) async fn ask(
 
 pub(super) async fn connect(ip: Ipv4Addr, port: u16) -> Result<TcpStream, Failure> {
     let stream = TcpStream::connect((ip, port)).await;
-    stream.map_err(|error| failure(format!("connect to :{port}: {}", error.kind())))
+    stream.map_err(|error| failure(format!("failed to connect to :{port}: {}", error.kind())))
 }
 
-/// Asks the standard health service of gRPC.
+/// Queries the standard gRPC health checking service.
 pub(super) async fn serving(address: SocketAddr, service: &str) -> Result<(), Failure> {
     let port = address.port();
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let channel = endpoint.map_err(|error| failure(error.to_string()))?.connect().await;
-    let channel = channel.map_err(|_| failure(format!("no gRPC from :{port}")))?;
+    let channel = channel.map_err(|_| failure(format!("failed to open a gRPC connection to :{port}")))?;
     let request = HealthCheckRequest { service: service.to_owned() };
     let answer = HealthClient::new(channel).check(request).await;
     let answer = answer.map_err(|status| failure(format!("gRPC {:?} from :{port}", status.code())))?;
@@ -57,19 +58,19 @@ pub(super) async fn serving(address: SocketAddr, service: &str) -> Result<(), Fa
     }
 }
 
-/// What is said when no answer has come in time.
+/// The failure reported when a health check times out.
 pub(super) fn no_answer(check: &Check, within: Duration) -> Failure {
     let within = humantime::format_duration(within);
     failure(match check {
-        Check::Http { port, path, .. } => format!("no answer from :{port}{path} within {within}"),
+        Check::Http { port, path, .. } => format!("request to :{port}{path} timed out after {within}"),
         Check::Tcp { port } | Check::Grpc { port, service: _ } => {
-            format!("no answer from :{port} within {within}")
+            format!("request to :{port} timed out after {within}")
         }
-        Check::Exec { command } => format!("{} didn't end within {within}", command::shown(command)),
+        Check::Exec { command } => format!("{} timed out after {within}", command::shown(command)),
     })
 }
 
-/// A failure about which there is nothing more to say.
+/// A probe failure with a message but no command output.
 pub(super) fn failure(what: String) -> Failure {
     Failure { what, said: String::new() }
 }

@@ -1,4 +1,4 @@
-//! Runs the command of a probe in a container, with the user and the environment of the container's own program.
+//! Exec probes: runs a command in a container, with the user and environment of the container's main process.
 
 use super::ask::failure;
 use super::turns::Turn;
@@ -13,13 +13,13 @@ use std::fs::File;
 use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 
-/// How much of a command's output is kept, in bytes.
+/// Maximum number of bytes kept from an exec probe's output.
 const SAID_BYTES: usize = 200;
-/// How much of a command is shown, in letters.
+/// Maximum number of characters of a command name shown in messages.
 const SHOWN_LETTERS: usize = 60;
 
-/// Runs a command, which must end with exit code 0. If this is dropped, the command is killed. The turn is over when nothing
-/// is left of the command.
+/// Runs an exec probe, which succeeds on exit code 0. Dropping the future kills the command. `turn` is
+/// released only after the command has exited.
 pub(super) async fn run(
     machine: &Machine,
     id: &Member,
@@ -35,35 +35,35 @@ pub(super) async fn run(
         Ok((exec, line, turn))
     });
     let (exec, _line, turn) =
-        begun.await.map_err(|error| failure(format!("run {}: {error:#}", shown(command))))?;
+        begun.await.map_err(|error| failure(format!("failed to run {}: {error:#}", shown(command))))?;
     let ended = tokio::task::spawn_blocking(move || {
         let ended = attend(exec);
         drop(turn);
         ended
     });
-    let ended = ended.await.context("a worker panicked").flatten();
-    let (exit, said) = ended.map_err(|error| failure(format!("run {}: {error:#}", shown(command))))?;
+    let ended = ended.await.context("worker thread panicked").flatten();
+    let (exit, said) = ended.map_err(|error| failure(format!("failed to run {}: {error:#}", shown(command))))?;
     match exit.code {
         0 => Ok(()),
         code => Err(Failure { what: format!("{} exited with code {code}", shown(command)), said }),
     }
 }
 
-/// The connection to a command's helper. The command is killed when this is dropped.
+/// The socket to the exec helper process. Dropping it kills the command.
 struct Line(OwnedFd);
 
 impl Drop for Line {
     fn drop(&mut self) {
-        // If the command has ended, there is nobody to tell.
+        // Shutdown fails harmlessly if the command has already exited.
         let _gone = shutdown(&self.0, Shutdown::Both);
     }
 }
 
-/// Waits for a command's end, and returns the first line that it has printed. What it has left running in the background isn't
-/// waited for.
+/// Waits for a command to exit, and returns its status and first line of output. Doesn't wait for background
+/// processes that it leaves behind.
 fn attend(mut exec: Exec) -> Result<(ExecExit, String)> {
     let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else {
-        return Err(anyhow!("the command has no input and output"));
+        return Err(anyhow!("exec session has no stdio pipes"));
     };
     drop(stdin);
     let mut outputs = vec![File::from(stdout), File::from(stderr)];
@@ -84,7 +84,7 @@ fn attend(mut exec: Exec) -> Result<(ExecExit, String)> {
     }
 }
 
-/// Reads what is there. Returns false when nothing more will come.
+/// Reads the available output into `said`, up to [`SAID_BYTES`]. Returns false at end of file.
 fn hear(output: &mut File, said: &mut Vec<u8>) -> bool {
     let mut buffer = [0; 4096];
     let count = output.read(&mut buffer).unwrap_or_default();
@@ -98,7 +98,8 @@ fn first_line(said: &[u8]) -> String {
     text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default().to_owned()
 }
 
-/// A command as it is called in messages: only its program. Arguments and scripts often have a password.
+/// Formats a command for messages. Only the executable is shown, because arguments and scripts often contain
+/// passwords.
 pub(super) fn shown(command: &[String]) -> String {
     let line = command.first().and_then(|program| program.split_whitespace().next()).unwrap_or_default();
     match line.char_indices().nth(SHOWN_LETTERS) {

@@ -1,4 +1,4 @@
-//! Asks an HTTP server for a page.
+//! HTTP health probes.
 
 use super::ask::failure;
 use super::tls;
@@ -12,7 +12,7 @@ use std::pin::pin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// Asks for a page. A status from 200 to 399 is a success; a redirection isn't followed.
+/// Sends a GET request. A status from 200 to 399 is a success; redirects are not followed.
 pub(super) async fn get(
     stream: TcpStream,
     scheme: Scheme,
@@ -29,15 +29,15 @@ pub(super) async fn get(
     let request = all
         .fold(Request::get(path), |request, (name, value)| request.header(name, value))
         .body(String::new())
-        .map_err(|error| failure(format!("ask for :{port}{path}: {error}")))?;
+        .map_err(|error| failure(format!("invalid HTTP request for :{port}{path}: {error}")))?;
     let answer = match scheme {
         Scheme::Http => send(stream, request).await,
         Scheme::Https => {
             let encrypted = tls::connect(stream, address.ip()).await;
-            send(encrypted.map_err(|_| failure(format!("no TLS from :{port}")))?, request).await
+            send(encrypted.map_err(|_| failure(format!("TLS handshake with :{port} failed")))?, request).await
         }
     };
-    let status = answer.map_err(|_| failure(format!("no HTTP from :{port}{path}")))?.status();
+    let status = answer.map_err(|_| failure(format!("no valid HTTP response from :{port}{path}")))?.status();
     match status.is_success() || status.is_redirection() {
         true => Ok(()),
         false => Err(failure(format!("HTTP {} from :{port}{path}", status.as_u16()))),
@@ -52,7 +52,7 @@ where
     let mut answer = pin!(sender.send_request(request));
     tokio::select! {
         answer = &mut answer => answer,
-        // The connection has to be driven for an answer to come. It may end with the answer.
+        // The connection must be polled for the response to arrive, and may close together with the response.
         _ended = connection => answer.await,
     }
 }

@@ -1,4 +1,4 @@
-//! What the probes of a container have come to, in a file beside the container's shim.
+//! Stores a container's probe results in a file in its shim's run directory.
 
 use crate::instance::{ContainerName, Member, members, runtime_id};
 use crate::machine::Machine;
@@ -14,7 +14,8 @@ fn path(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_run_dir(&runtime_id(id)).join("health.json")
 }
 
-/// Writes the record. If that fails, an agent that is started anew takes the container for one that works.
+/// Writes a container's probe results. If the write fails, a restarted agent assumes that the container is
+/// healthy.
 pub(crate) fn remember(machine: &Machine, id: &impl ContainerName, record: &Record) {
     let path = path(machine, id);
     let write = || -> Result<()> {
@@ -22,28 +23,28 @@ pub(crate) fn remember(machine: &Machine, id: &impl ContainerName, record: &Reco
         replace_file(&path, &text).with_context(|| format!("write {}", path.display()))
     };
     if let Err(error) = write() {
-        tracing::warn!(instance = %id, "keep what the container's probes have said: {error:#}");
+        tracing::warn!(instance = %id, "failed to save probe results: {error:#}");
     }
 }
 
-/// Gives a container more time to start, because it was paused for so long.
+/// Extends a container's start period by `by`, the time for which it was paused.
 pub(crate) fn extend_start(machine: &Machine, id: &Member, by: Duration) {
     let Some(mut record) = recall(machine, id) else { return };
     record.checkup.since_ms += u64::try_from(by.as_millis()).unwrap_or_default();
     remember(machine, id, &record);
 }
 
-/// Reads the record. `None` if there is none that can be understood.
+/// Reads a container's probe results. Returns `None` if the file is missing or invalid.
 pub(crate) fn recall(machine: &Machine, id: &impl ContainerName) -> Option<Record> {
     serde_json::from_slice(&std::fs::read(path(machine, id)).ok()?).ok()
 }
 
-/// What follows for a task from the records of all its containers.
+/// A task's health, aggregated from the stored probe results of all its containers.
 pub(crate) fn standing(machine: &Machine, id: &InstanceId) -> Standing {
     standing_with(machine, id, None)
 }
 
-/// What follows for a task if one container's standing is known. That container's record may not have been written.
+/// A task's aggregated health, using `known` for one container whose results may not have been written.
 pub(super) fn standing_with(
     machine: &Machine,
     id: &InstanceId,

@@ -1,4 +1,4 @@
-//! Questions to servers in this process.
+//! Tests of HTTP, TCP and gRPC probes against in-process servers.
 
 use super::ask::{connect, serving};
 use super::http;
@@ -17,13 +17,13 @@ async fn listen() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Answers one request with these bytes.
+/// Reads one request and responds with `bytes`.
 async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &str) {
     let mut request = [0; 1024];
     let count = stream.read(&mut request).await.unwrap();
     assert!(request[..count].starts_with(b"GET /healthz?full HTTP/1.1\r\n"));
     stream.write_all(bytes.as_bytes()).await.unwrap();
-    // A server may hang up at once.
+    // A server may close the connection immediately.
     let _ = stream.shutdown().await;
 }
 
@@ -38,8 +38,8 @@ async fn a_page_says_whether_a_program_works() {
         ("HTTP/1.1 200 OK\r\n\r\n", Ok(())),
         ("HTTP/1.0 302 Found\r\nLocation: /login\r\n\r\n", Ok(())),
         ("HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n", Err("HTTP 503 from :PORT/healthz?full")),
-        ("SSH-2.0-OpenSSH\r\n", Err("no HTTP from :PORT/healthz?full")),
-        ("", Err("no HTTP from :PORT/healthz?full")),
+        ("SSH-2.0-OpenSSH\r\n", Err("no valid HTTP response from :PORT/healthz?full")),
+        ("", Err("no valid HTTP response from :PORT/healthz?full")),
     ] {
         let (listener, address) = listen().await;
         let asking = async {
@@ -95,7 +95,7 @@ async fn nobody_who_listens_is_a_failure() {
     let (listener, address) = listen().await;
     drop(listener);
     let asked = connect(Ipv4Addr::LOCALHOST, address.port()).await.map(drop);
-    assert_eq!(what(asked, address.port()), Err("connect to :PORT: connection refused".into()));
+    assert_eq!(what(asked, address.port()), Err("failed to connect to :PORT: connection refused".into()));
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
-//! Encrypted connections to containers, whoever is at the other end. A probe asks whether a program works. Nothing secret is
-//! sent to it, and its certificate is for other names than its task's address.
+//! TLS for HTTPS probes, without certificate verification. A probe sends no secrets, and an application's
+//! certificate isn't issued for its task's IP address.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Encrypts a connection.
+/// Performs a TLS handshake on `stream` without verifying the server's certificate.
 pub(super) async fn connect(stream: TcpStream, ip: IpAddr) -> io::Result<TlsStream<TcpStream>> {
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
@@ -23,7 +23,7 @@ pub(super) async fn connect(stream: TcpStream, ip: IpAddr) -> io::Result<TlsStre
     TlsConnector::from(Arc::new(config)).connect(ServerName::IpAddress(ip.into()), stream).await
 }
 
-/// Takes every certificate.
+/// A verifier that accepts every server certificate.
 #[derive(Debug)]
 struct Anybody;
 

@@ -1,22 +1,22 @@
-//! Sees to it that only one thing at a time is done to a container: either somebody asks it, or it is copied.
+//! Per-instance locks that keep health probes from overlapping with a migration or checkpoint.
 //!
-//! A command of a probe is a process that CRIU can't save, because its parent is outside of the container. So a move or a
-//! checkpoint takes the container's turn first. By then the node task has called off the question, if there is one.
+//! CRIU can't dump an exec probe's process, because its parent is outside the container. So a migration or
+//! checkpoint takes the instance's lock first. By then the node actor has cancelled any probe in flight.
 
 use crate::instance::Registry;
 use dray_model::ids::InstanceId;
 use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// The turns of all containers. Cheap to clone.
+/// One probe lock per instance. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Turns(Registry<Weak<Mutex<()>>>);
 
-/// As long as this lives, nobody else has the container's turn.
+/// Holds an instance's probe lock until dropped.
 pub(crate) type Turn = OwnedMutexGuard<()>;
 
 impl Turns {
-    /// Waits for a container's turn.
+    /// Acquires an instance's probe lock.
     pub(crate) async fn take(&self, id: &InstanceId) -> Turn {
         self.of(id).lock_owned().await
     }

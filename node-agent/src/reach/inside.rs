@@ -1,4 +1,5 @@
-//! Lets containers that run know what has changed for their connections.
+//! Applies cluster changes inside running containers' network namespaces: closes connections to departed
+//! tasks and adjusts the MTU.
 
 use crate::instance::live;
 use crate::machine::Machine;
@@ -12,28 +13,29 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Addresses of tasks.
+/// A set of task IP addresses.
 type Addresses = BTreeSet<Ipv4Addr>;
 
-/// Remembers which tasks there were.
+/// Tracks the task IPs of the last catalog in order to detect departed tasks.
 #[derive(Debug, Default)]
 pub(super) struct Tasks {
-    /// Those that may have had a container, and all.
+    /// The IPs of tasks that may have had a container, and the IPs of all tasks.
     known: [Addresses; 2],
     index: u64,
 }
 
-/// The tasks that are gone since the last time.
+/// The tasks that have disappeared since the previous catalog.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Gone {
-    /// Nothing runs at these addresses, for now at least.
+    /// Addresses at which no container is running, at least for now.
     empty: Addresses,
-    /// No task has these addresses any more.
+    /// Addresses that no longer belong to any task.
     removed: Addresses,
 }
 
 impl Tasks {
-    /// Compares a catalog with the last one. Some schedulers know less than others: what they don't know of isn't gone.
+    /// Returns the tasks that have departed since the previous catalog. Ignores an older catalog from a
+    /// lagging scheduler.
     pub(super) fn gone(&mut self, catalog: &Catalog) -> Gone {
         if catalog.index < self.index {
             return Gone::default();
@@ -50,8 +52,9 @@ impl Tasks {
     }
 }
 
-/// Ends the connections that containers here have with tasks that are gone. They would wait for an answer, and nobody is there who could
-/// say that none will come. Datagrams find a task that comes back.
+/// Closes local containers' connections to departed tasks, which would otherwise hang because no peer is left
+/// to reset them. UDP sockets are closed only if the task was removed, because datagrams reach a task that
+/// comes back.
 pub(super) async fn sever(machine: &Machine, assignment: Arc<Assignment>, gone: Gone) {
     if gone == Gone::default() {
         return;
@@ -64,17 +67,17 @@ pub(super) async fn sever(machine: &Machine, assignment: Arc<Assignment>, gone: 
         Ok(())
     });
     if let Err(error) = severed.await {
-        tracing::warn!("end connections with tasks that are gone: {error:#}");
+        tracing::warn!("failed to close connections to departed tasks: {error:#}");
     }
 }
 
-/// Lets containers here send packets as large as all nodes can take.
+/// Sets the MTU of this node's containers to `mtu`, the largest that all nodes support.
 pub(super) async fn fit(machine: &Machine, assignment: Arc<Assignment>, mtu: u32) -> Result<()> {
     let namespaces = machine.blocking(move |machine| Ok(namespaces(machine, &assignment))).await?;
     Ok(machine.network()?.fit(mtu, &namespaces).await?)
 }
 
-/// The network namespaces of the containers that run here.
+/// The network namespaces of the tasks running on this node.
 fn namespaces(machine: &Machine, assignment: &Assignment) -> Vec<NetNs> {
     let namespace = |id: InstanceId| {
         let (_, state) = live(machine, &id).ok()?;
@@ -106,8 +109,8 @@ mod tests {
         };
         let mut tasks = Tasks::default();
         assert_eq!(tasks.gone(&catalog(5, &[(1, false), (2, false), (3, true)])), gone(&[], &[]));
-        assert_eq!(tasks.gone(&catalog(4, &[(3, false)])), gone(&[], &[]), "it knows less");
+        assert_eq!(tasks.gone(&catalog(4, &[(3, false)])), gone(&[], &[]), "an older catalog is ignored");
         assert_eq!(tasks.gone(&catalog(6, &[(1, true), (3, false)])), gone(&[1, 2], &[2]));
-        assert_eq!(tasks.gone(&catalog(7, &[(1, true), (3, false)])), gone(&[], &[]), "once is enough");
+        assert_eq!(tasks.gone(&catalog(7, &[(1, true), (3, false)])), gone(&[], &[]), "a departure is reported only once");
     }
 }

@@ -1,4 +1,5 @@
-//! What the kernel is to do for an assignment and a catalog. Pure.
+//! Computes the firewall rules, service table, MTU and WireGuard peers from an assignment and a catalog. Does
+//! no I/O.
 
 use container_network::{MTU_MIN, Published, Rules, Service, Transport};
 use dray_model::assignment::{Assignment, TaskAssignment};
@@ -9,7 +10,7 @@ use dray_model::spec::{Egress, NetworkPolicy, Protocol, SessionAffinity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// Whom each service address stands for.
+/// Maps each service IP to its ready backend tasks.
 pub(super) fn services(catalog: &Catalog) -> BTreeMap<Ipv4Addr, Service> {
     let service = |service: &catalog::Service| {
         let sticky = service.session_affinity == SessionAffinity::ClientIp;
@@ -18,25 +19,25 @@ pub(super) fn services(catalog: &Catalog) -> BTreeMap<Ipv4Addr, Service> {
     catalog.services.values().filter_map(service).collect()
 }
 
-/// The largest packet that all nodes take from each other's tasks, in bytes. `None`: not known yet.
+/// The cluster-wide overlay MTU in bytes: the smallest that any node supports. `None` if not known yet.
 pub(super) fn mtu(catalog: &Catalog) -> Option<u32> {
     catalog.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu >= MTU_MIN).min()
 }
 
-/// The public keys of the other nodes that encrypt.
+/// The WireGuard public keys of the other nodes that use encryption, by underlay address.
 pub(super) fn keys(catalog: &Catalog, own: Ipv4Addr) -> BTreeMap<Ipv4Addr, String> {
     let others =
         catalog.nodes.iter().filter(|(underlay, node)| **underlay != own && is_key(&node.public_key));
     others.map(|(underlay, node)| (*underlay, node.public_key.clone())).collect()
 }
 
-/// Whether a text is 32 bytes in base64. One that isn't would keep `wg` from taking the others.
+/// Whether `text` is 32 bytes in base64. One invalid key would make `wg` reject all the others.
 fn is_key(text: &str) -> bool {
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"+/".contains(&byte);
     text.strip_suffix('=').is_some_and(|digits| digits.len() == 43 && digits.bytes().all(is_digit))
 }
 
-/// The rules of the node's packet filter.
+/// Computes the node's firewall rules.
 pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, opens_nodes: bool) -> Rules {
     let coming = assignment.migrations.values().filter(|migration| migration.side == Side::Target);
     let tasks: Vec<&TaskAssignment> =
@@ -44,7 +45,7 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, opens_nodes: boo
     let closed = tasks.iter().filter_map(|task| Some((task.ip, admitted(task, catalog)?)));
     let sealed = tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
     let name = |task: &&TaskAssignment| InstanceId { task: task.task.clone(), epoch: task.epoch }.to_string();
-    // Who connects to a task that moves must not notice on which node it is by then.
+    // Treat migrating tasks as remote, so that a new connection works on whichever node the task ends up.
     let moving: BTreeSet<Ipv4Addr> =
         assignment.migrations.values().map(|migration| migration.task.ip).collect();
     let here: BTreeSet<Ipv4Addr> =
@@ -60,8 +61,8 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, opens_nodes: boo
     }
 }
 
-/// Who may connect to a task; `None`: everybody. What comes by way of a published port has a node's address, unless the task is on
-/// the node that was dialled.
+/// The source addresses allowed to connect to a task, or `None` if unrestricted. Traffic from a published
+/// port has a node's source address, unless the task runs on the node that was dialed.
 fn admitted(task: &TaskAssignment, catalog: &Catalog) -> Option<BTreeSet<Ipv4Addr>> {
     let names = task.network.allow_from.as_ref()?;
     let services = names.iter().filter_map(|name| catalog.services.get(name));
@@ -74,8 +75,8 @@ fn admitted(task: &TaskAssignment, catalog: &Catalog) -> Option<BTreeSet<Ipv4Add
     Some(admitted)
 }
 
-/// Where the published ports of a service lead: to its tasks on this node, which see the client's own address, or else to others. If each
-/// client has a task of its own, that is the same for all nodes.
+/// The backends of a service's published ports. Local tasks are preferred, because they see the client's real
+/// address. With session affinity, all nodes use the same set of backends.
 fn published(
     service: &catalog::Service,
     here: &BTreeSet<Ipv4Addr>,

@@ -1,11 +1,12 @@
-//! Receives a task from the source of a migration, restores it, and keeps it still until the log has decided.
+//! Receives a task from a migration source, restores it, and keeps it frozen until the migration commits or
+//! aborts.
 //!
 //! ```text
-//! Start -> (permission of the node task) -> memory and archives -> End -> received -> restore -> still
+//! Start -> (authorized by the node loop) -> memory and archives -> End -> received -> restore -> frozen
 //! ```
 //!
-//! If something goes wrong, the node task is told, which asks for the abort. The source is told, too, and gives the
-//! same reason.
+//! Errors are reported to the node's event loop, which requests an abort. They are also sent to the source,
+//! so that both sides report the same reason.
 
 use super::Target;
 use super::inbox::Inbox;
@@ -31,7 +32,7 @@ use tonic::{Status, Streaming};
 
 type Requests = Streaming<MigrateRequest>;
 
-/// Serves the source of a migration: takes in what it sends, if this node is prepared for that migration.
+/// Handles the stream from a migration source, provided that this node is prepared for the migration.
 pub(crate) async fn receive(
     target: Target,
     source: NodeName,
@@ -39,10 +40,10 @@ pub(crate) async fn receive(
 ) -> Result<ReceiverStream<Result<MigrateResponse, Status>>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must name the migration"));
+        return Err(Status::invalid_argument("the first message must identify the migration"));
     };
     let migration: MigrationId =
-        start.migration.parse().map_err(|_| Status::invalid_argument("the migration's name is malformed"))?;
+        start.migration.parse().map_err(|_| Status::invalid_argument("invalid migration ID"))?;
     let incoming = leave(&target, migration, source).await?;
     let needs = match check(&target, &incoming, &start) {
         Ok(needs) => needs,
@@ -61,12 +62,12 @@ pub(crate) async fn receive(
         match done {
             Ok(steps) => target.node.happened(&incoming.id, Event::Restored { steps }).await,
             Err(error) => {
-                tracing::warn!(instance = %incoming.id, "receive: {error:#}");
+                tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
                 let reason = format!("{error:#}");
-                // The record names the node where it happened.
+                // The migration record names the node that failed.
                 let place = error.is::<SourceFailed>().then(|| format!("{}: ", incoming.migration.peer));
                 fail(&target, &incoming, &(place.unwrap_or_default() + &reason)).await;
-                // If the source is gone, it needs no answer.
+                // The send fails only if the source has disconnected.
                 let _ = answer.send(Err(Status::aborted(reason))).await;
             }
         }
@@ -74,30 +75,31 @@ pub(crate) async fn receive(
     Ok(ReceiverStream::new(answers))
 }
 
-/// Reads what the task needs. An error if this node lacks something of it, or doesn't speak as the source does.
+/// Parses the task's requirements. Fails if this node doesn't meet them or doesn't support the source's
+/// protocol version.
 fn check(target: &Target, incoming: &Incoming, start: &MigrateStart) -> Result<Needs> {
     ensure!(
         start.task == incoming.id.task.to_string(),
-        "the source sends another task than that of the migration"
+        "the source sent a task that does not belong to this migration"
     );
     let source = Speaker { node: &incoming.migration.peer, speaks: Versions::only(start.version) };
     agree(source, Speaker { node: &target.machine.config.name, speaks: crate::transfer::versions() })?;
     let (needs, unmet) = unmet(&target.machine, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
-    ensure!(unmet.is_empty(), "it can't be moved here: {}", unmet.join("; "));
+    ensure!(unmet.is_empty(), "task cannot be migrated to this node: {}", unmet.join("; "));
     let (there, here) = (needs.first_id, target.machine.config.first_id);
     ensure!(
         there == here,
-        "it can't be moved here: `first_id` is {here} here and {there} on the source; restart the task instead"
+        "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on the source; restart the task instead"
     );
     Ok(needs)
 }
 
-/// Asks the node task for the permission to receive. To everybody but the source of the migration the answer is that
-/// there is no such migration.
+/// Asks the node's event loop to authorize an incoming migration. Any caller other than the migration's
+/// source gets the same error as for an unknown migration.
 async fn leave(target: &Target, migration: MigrationId, source: NodeName) -> Result<Incoming, Status> {
     let (reply, incoming) = oneshot::channel();
-    let unprepared = format!("{migration} is not prepared here for {source}");
+    let unprepared = format!("this node is not prepared for migration {migration} from {source}");
     target.node.tell(NodeMessage::Receive(migration, source, reply)).await;
     incoming.await.ok().flatten().ok_or_else(|| Status::failed_precondition(unprepared))
 }
@@ -106,7 +108,7 @@ async fn fail(target: &Target, incoming: &Incoming, message: &str) {
     target.node.happened(&incoming.id, Event::Broken { message: message.into() }).await;
 }
 
-/// Takes the task over. If that fails, the network on this node is left as it was.
+/// Receives and restores the task. On failure, this node's network state is left unchanged.
 async fn attend(
     target: &Target,
     incoming: &Incoming,
@@ -116,12 +118,12 @@ async fn attend(
 ) -> Result<Vec<Step>> {
     let (tell, told) = oneshot::channel();
     let mut ready = Ready::make(target, &incoming.id, &incoming.migration.task, told).await?;
-    // The node task knows that the task is coming, so its end may be told from now on.
+    // The node's event loop already knows the incoming task, so its exit can be reported from now on.
     let _ = tell.send(());
     let done = tokio::select! {
-        // If this is cancelled, whatever it has done is removed with the instance.
+        // On cancellation, any partial work is removed along with the instance.
         done = take_over(target, &mut ready, inbox, requests, answer) => done,
-        () = incoming.cancel.cancelled() => Err(anyhow!("no longer wanted")),
+        () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
     };
     if done.is_err() {
         ready.give_up().await;

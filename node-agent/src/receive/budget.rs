@@ -1,24 +1,25 @@
-//! Shares this node's free memory out between the tasks that arrive.
+//! Divides this node's free memory among incoming migrations.
 //!
-//! Each task gets a share that follows from what it says it needs. All shares together take at most half of the
-//! machine's free memory. The other half is for the restored processes, which need as much again until the store has
-//! been emptied into them. What doesn't fit into its share goes to the disk.
+//! Each task gets a reservation based on its declared memory usage. All reservations together take at most
+//! half of the available memory. The other half is for the restored processes, which need the same amount
+//! again until the page store has been drained into them. Pages beyond a reservation spill to disk.
 
 use anyhow::{Context as _, Result};
 use container_checkpoint::PAGE_BYTES;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A task may grow while it moves. It may send so many times what it says it needs, and [`GROWTH_BYTES`] on top.
+/// A task may grow during migration, so it may send this multiple of its declared size, plus
+/// [`GROWTH_BYTES`].
 const GROWTH: u64 = 4;
-/// How many bytes any task may send beyond [`GROWTH`] times what it says it needs.
+/// Bytes that any task may send in addition to [`GROWTH`] times its declared size.
 const GROWTH_BYTES: u64 = 1 << 30;
 
-/// Counts how many bytes have been shared out. Cheap to clone.
+/// Total bytes of memory reserved for incoming migrations. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Budget(Arc<Mutex<u64>>);
 
-/// The share of one task. It is dropped when everything has arrived, because from then on the kernel counts that
-/// memory itself.
+/// Memory reserved for one incoming task. Dropped when the transfer completes, because the kernel's own
+/// accounting then includes that memory.
 #[derive(Debug)]
 pub(super) struct Share {
     budget: Budget,
@@ -26,7 +27,7 @@ pub(super) struct Share {
 }
 
 impl Budget {
-    /// Gives a share to a task that says it needs so many bytes.
+    /// Reserves memory for a task with a declared size of `needs_bytes`.
     pub(super) fn share(&self, needs_bytes: u64) -> Result<Share> {
         let available = available()?;
         let mut shared = self.lock();
@@ -46,20 +47,21 @@ impl Drop for Share {
     }
 }
 
-/// Computes a share: twice what the task needs, if there is so much. Memory that has arrived counts twice, as shared
-/// out and as not free any more. So a share may be too small, but never too large.
+/// Computes the size of a reservation: twice the task's declared size, if available. Memory that was already
+/// received counts both as reserved and as no longer free, so the result may be too small but never too
+/// large.
 fn share(available: u64, shared: u64, needs_bytes: u64) -> u64 {
     let rest = (available / 2).saturating_sub(shared);
     needs_bytes.saturating_mul(2).min(rest) / PAGE_BYTES * PAGE_BYTES
 }
 
-/// The most bytes that an honest source sends for a task that says it needs `needs_bytes`.
+/// Returns the maximum number of bytes that a well-behaved source sends for a task of `needs_bytes`.
 pub(super) fn most_bytes(needs_bytes: u64) -> u64 {
     needs_bytes.saturating_mul(GROWTH).saturating_add(GROWTH_BYTES)
 }
 
 fn available() -> Result<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").context("read /proc/meminfo")?;
+    let text = std::fs::read_to_string("/proc/meminfo").context("failed to read /proc/meminfo")?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
     let kibibytes = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     Ok(kibibytes.context("/proc/meminfo has no MemAvailable")? * 1024)
@@ -90,7 +92,7 @@ mod tests {
         let budget = Budget::default();
         let all = budget.share(1 << 60).unwrap();
         assert!(all.bytes > 0);
-        // Half of it again at the most, for what became available meanwhile.
+        // Not necessarily zero: more memory may have become available in the meantime.
         assert!(budget.share(1 << 60).unwrap().bytes < all.bytes / 2);
         drop(all);
         assert_eq!(*budget.lock(), 0);

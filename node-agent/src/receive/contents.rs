@@ -1,4 +1,5 @@
-//! `verify: contents` on the target, for files and volumes. The shim compares the memory when the processes are restored.
+//! Implements `verify: contents` for files and volumes on the target. The shim verifies memory after
+//! restoring the processes.
 
 use super::unpack::Files;
 use crate::instance::{dump_dir, members, volumes};
@@ -10,7 +11,7 @@ use container_checkpoint::verify::has_contents;
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 
-/// Reads everything that has arrived, and compares it with the source's checksums. The volumes must not be mounted yet.
+/// Compares all received files and volumes with the source's checksums. The volumes must not be mounted yet.
 pub(super) fn verify(
     machine: &Machine,
     id: &InstanceId,
@@ -36,15 +37,15 @@ pub(super) fn verify(
             (Some(Files::Blocks(_)), Archive::Blocks(volume)) if homes.contains_key(volume) => {
                 Checksums::of_image(&archive.label(), &homes[volume].arriving())
             }
-            // Everything is then reported as missing.
+            // With no checksums, every entry is reported as missing.
             (Some(Files::Blocks(_)) | None, _) => Ok(Checksums::default()),
         };
-        source.compare(&target.with_context(|| format!("compute the checksums of the {archive}"))?)?;
+        source.compare(&target.with_context(|| format!("failed to compute checksums of the {archive}"))?)?;
     }
     Ok(())
 }
 
-/// An archive that has arrived and must be compared, but has no checksums.
+/// Finds a received archive that requires verification but has no checksums.
 fn unlisted<'a>(
     mut arrived: impl Iterator<Item = &'a Archive>,
     expected: &TreeChecksums,

@@ -1,13 +1,13 @@
-//! After a post-copy: fetches the memory that is still on the source, and brings it to the task's pager.
+//! Post-copy on the target: fetches the memory that is still on the source and passes it to the task's pager.
 //!
 //! ```text
-//! pager --wants--> here --two streams, one for those that wait--> source
-//!       <--pages--      <-------------------------------------
+//! pager --requests--> agent --two streams (urgent, background)--> source
+//!       <---pages----       <------------------------------------
 //! ```
 //!
-//! Nothing is lost if this agent or a connection breaks: the pager asks again on its next connection. Memory counts
-//! as lost only if the source says that it hasn't got it, or if the leader has given the source up and this node
-//! can't reach it, either. Then the pager kills the container.
+//! An agent crash or a broken connection loses nothing, because the pager repeats its requests when it
+//! reconnects. Memory is lost only if the source reports that it no longer has it, or if the leader has
+//! declared the source lost and this node can't reach it either. The pager then kills the container.
 
 use super::Target;
 use crate::instance::{Member, active, find};
@@ -35,21 +35,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-/// The pause before the source is called again.
+/// Delay before reconnecting to the source.
 const SOURCE_RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The pause between two looks at a companion whose restore hasn't begun yet.
+/// Polling interval for a sidecar whose restore has not started yet.
 const COMPANION_PAUSE: Duration = Duration::from_millis(2);
 
-/// How long the source may take to answer.
+/// Timeout for a response from the source.
 const SOURCE_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many questions may wait for the source's answer. Further ones wait in the pager.
+/// Maximum number of outstanding page requests per stream. Further requests queue in the pager.
 const WANTS: usize = 1024;
 
-/// Why fetching has ended.
+/// Why a post-copy fetch session failed.
 enum Broken {
-    /// The memory is lost.
+    /// The remaining memory is permanently lost.
     Lost(String),
-    /// Something broke. It can be tried again.
+    /// A transient failure that can be retried.
     Cut(anyhow::Error),
 }
 
@@ -59,7 +59,7 @@ impl<E: Into<anyhow::Error>> From<E> for Broken {
     }
 }
 
-/// Tells from the answer of the source whether the memory is lost.
+/// Classifies a gRPC error from the source as memory loss or a transient failure.
 fn broken(status: &Status) -> Broken {
     match status.code() {
         Code::NotFound | Code::DataLoss => Broken::Lost(status.message().to_owned()),
@@ -67,18 +67,19 @@ fn broken(status: &Status) -> Broken {
     }
 }
 
-/// Begins to fetch the memory that an instance lacks. Does nothing if its migration can't have left any behind.
+/// Starts fetching an instance's missing memory in the background. Does nothing unless its migration allows
+/// post-copy.
 pub(crate) fn fetch(target: &Target, id: &InstanceId) {
     let (target, id) = (target.clone(), id.clone());
     tokio::spawn(async move {
         let mut assignment = target.node.watch_assignment();
-        // The ledger of an earlier agent may not have the migration yet. A leader's word has.
+        // The persisted assignment may not include the migration yet, but an assignment from a leader does.
         let known = assignment.wait_for(|now| now.generation > 0 || incoming(now, &id).is_some()).await;
         let Some(migration) = known.ok().and_then(|now| incoming(&now, &id)) else { return };
         let members = loop {
             match active(&target.machine, &id) {
                 Ok(members) => break members,
-                Err(error) => tracing::warn!(instance = %id, "list the containers: {error:#}"),
+                Err(error) => tracing::warn!(instance = %id, "failed to list containers: {error:#}"),
             }
             tokio::time::sleep(SOURCE_RETRY_PAUSE).await;
         };
@@ -87,7 +88,8 @@ pub(crate) fn fetch(target: &Target, id: &InstanceId) {
     });
 }
 
-/// Finds the migration by which an instance has come here. It is listed as long as the source has to keep the memory.
+/// Finds the post-copy migration that brought an instance to this node. It stays in the assignment for as
+/// long as the source must keep the memory.
 fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignment> {
     let ours = |m: &&MigrationAssignment| {
         let task = &m.task;
@@ -96,39 +98,39 @@ fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignm
     assignment.migrations.values().find(ours).cloned()
 }
 
-/// Whether a leader says that the source is lost. What the ledger says doesn't count.
+/// Returns whether a leader has declared the source lost. The persisted assignment doesn't count.
 fn is_given_up(assignment: &Assignment, id: &InstanceId) -> bool {
     let lost = incoming(assignment, id).is_none_or(|migration| migration.peer_lost);
     lost && assignment.generation > 0
 }
 
-/// Fetches until the instance has all of its memory, or is gone.
+/// Fetches pages until the container has all of its memory or is gone.
 async fn keep(target: &Target, member: &Member) {
     let id = &member.instance;
     while let Some(container) = filling(target, member).await {
         let migration = incoming(&target.node.assignment(), id);
         let lost = match migration {
-            None => Some("its source has given it up".to_owned()),
+            None => Some("the migration source has released the memory".to_owned()),
             Some(migration) => match session(target, (&container, member.number), &migration).await {
                 Ok(()) => None,
                 Err(Broken::Lost(reason)) => Some(reason),
                 Err(Broken::Cut(error)) => {
-                    tracing::debug!(instance = %id, "fetch the memory: {error:#}");
+                    tracing::debug!(instance = %id, "failed to fetch post-copy memory: {error:#}");
                     let lost = is_given_up(&target.node.assignment(), id);
-                    lost.then(|| format!("{} was lost before all of it had come from there", migration.peer))
+                    lost.then(|| format!("{} was lost before the post-copy completed", migration.peer))
                 }
             },
         };
         if let Some(reason) = lost
             && let Err(error) = give_up(&container, &reason).await
         {
-            tracing::warn!(instance = %id, "tell the pager that memory is lost: {error:#}");
+            tracing::warn!(instance = %id, "failed to notify the pager of lost memory: {error:#}");
         }
         tokio::time::sleep(SOURCE_RETRY_PAUSE).await;
     }
 }
 
-/// The container, as long as a pager fills its memory, or will do so.
+/// Returns the container if a pager is populating its memory, or is about to.
 async fn filling(target: &Target, id: &Member) -> Option<Container> {
     loop {
         let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else { return None };
@@ -139,16 +141,16 @@ async fn filling(target: &Target, id: &Member) -> Option<Container> {
     }
 }
 
-/// Tells the pager that the rest of the memory is lost.
+/// Notifies the pager that the remaining memory is lost.
 async fn give_up(container: &Container, reason: &str) -> Result<()> {
     let line = attend(container.supply()?)?;
     bring(&line, Supply::Lost { reason }).await?;
-    // The pager hangs up when it has heard that.
+    // The pager closes the connection once it has received the message.
     while line.async_io(Interest::READABLE, Line::wanted).await?.is_some() {}
     Ok(())
 }
 
-#[expect(deprecated, reason = "a line keeps its descriptor; what replaces this is unsafe")]
+#[expect(deprecated, reason = "the pager connection owns its descriptor, and the replacement API is unsafe")]
 fn attend(line: Line) -> io::Result<AsyncFd<Line>> {
     AsyncFd::new(line)
 }
@@ -157,7 +159,7 @@ async fn bring(line: &AsyncFd<Line>, supply: Supply<'_>) -> io::Result<()> {
     line.async_io(Interest::WRITABLE, |line| line.supply(supply)).await
 }
 
-/// Brings the pager everything that it asks for, until it hangs up.
+/// Serves the pager's page requests from the source until the pager disconnects.
 async fn session(
     target: &Target,
     (container, number): (&Container, u32),
@@ -177,7 +179,7 @@ async fn session(
         let has_room = urgent.has_room() && background.has_room();
         tokio::select! {
             biased;
-            // Nothing is lost when one of these is faster than the others: none has taken a message while it waits.
+            // All arms are cancel-safe: none has consumed a message while it is pending.
             answer = urgent.answers.message() => urgent.take(&line, answer).await?,
             wanted = line.async_io(Interest::READABLE, Line::wanted), if has_room => {
                 let Some(want) = wanted? else { return Ok(()) };
@@ -187,15 +189,15 @@ async fn session(
             }
             answer = background.answers.message() => background.take(&line, answer).await?,
             () = tokio::time::sleep(SOURCE_ANSWER_TIMEOUT), if waits => {
-                return Err(Broken::Cut(anyhow!("{} doesn't answer", migration.peer)));
+                return Err(Broken::Cut(anyhow!("timed out waiting for pages from {}", migration.peer)));
             }
         }
     }
 }
 
-/// One stream to the source. It answers in the order of the questions.
+/// A page request stream to the source. Responses arrive in request order.
 struct Lane {
-    /// The number of the container whose memory is fetched.
+    /// Index of the container whose memory is fetched.
     container: u32,
     questions: mpsc::Sender<PagesRequest>,
     answers: Streaming<PagesResponse>,
@@ -209,14 +211,14 @@ impl Lane {
         container: u32,
         background: bool,
     ) -> Result<Lane, Broken> {
-        // One more, for the start.
+        // One extra slot for the start message.
         let (questions, stream) = mpsc::channel(WANTS + 1);
         let start = PagesStart { migration: migration.to_string(), background };
         questions.try_send(PagesRequest { message: Some(Message::Start(start)) })?;
         let mut source = PeerClient::new(channel);
         let opened = source.pages(ReceiverStream::new(stream));
         let opened =
-            tokio::time::timeout(SOURCE_ANSWER_TIMEOUT, opened).await.context("the source doesn't answer")?;
+            tokio::time::timeout(SOURCE_ANSWER_TIMEOUT, opened).await.context("timed out opening a page stream to the source")?;
         let answers = opened.map_err(|status| broken(&status))?.into_inner();
         Ok(Lane { container, questions, answers, asked: VecDeque::new() })
     }
@@ -235,19 +237,19 @@ impl Lane {
         Ok(())
     }
 
-    /// Takes an answer of the source, and brings it to the pager.
+    /// Passes a response from the source to the pager.
     async fn take(
         &mut self,
         line: &AsyncFd<Line>,
         answer: Result<Option<PagesResponse>, Status>,
     ) -> Result<(), Broken> {
-        let answer = answer.map_err(|status| broken(&status))?.context("the source has hung up")?;
-        let want = self.asked.pop_front().context("the source answers a question that wasn't asked")?;
+        let answer = answer.map_err(|status| broken(&status))?.context("the source closed the page stream")?;
+        let want = self.asked.pop_front().context("the source sent an unsolicited page response")?;
         Ok(deliver(line, self.container, &want, answer).await?)
     }
 }
 
-/// Brings the pages of an answer to the pager. Pages that the answer leaves out have only zeros.
+/// Sends the pages in a response to the pager. Requested pages that the response omits are zero pages.
 async fn deliver(line: &AsyncFd<Line>, container: u32, want: &Want, answer: PagesResponse) -> Result<()> {
     let process = want.process;
     let mut zeros = Ranges::from_iter([want.pages]);
@@ -256,7 +258,7 @@ async fn deliver(line: &AsyncFd<Line>, container: u32, want: &Want, answer: Page
         let foreign = pages.ranges.subtract(&Ranges::from_iter([want.pages]));
         ensure!(
             pages.process == process_number(container, process) && foreign.is_empty(),
-            "the source answers with other pages"
+            "the source sent pages that were not requested"
         );
         zeros = zeros.subtract(&pages.ranges);
         let mut data = pages.data;

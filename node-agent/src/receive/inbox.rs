@@ -1,12 +1,12 @@
-//! Puts everything that arrives where the restore will look for it.
+//! Routes incoming migration data to the locations that the restore reads from.
 //!
 //! ```text
-//! chunk -> the thread of its archive        (several archives may be open)
-//! pages, drop, forget, carried -> the store's thread
+//! chunk -> the archive's writer thread      (several archives may be open)
+//! pages, drop, forget, carried -> the page store's thread
 //! ```
 //!
-//! Other threads do the writing. Each has a queue of limited length. A thread that fails closes its queue, and the
-//! next item for that queue brings the error out.
+//! Worker threads do the writing, each fed by a bounded queue. A worker that fails closes its queue, and the
+//! error surfaces on the next send to that queue.
 
 use super::store::{Storing, Word};
 use super::unpack::{Coming, Files, Taken, take};
@@ -25,30 +25,30 @@ use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// The most archives that a source may send at the same time.
+/// Maximum number of archives that a source may stream concurrently.
 const OPEN_ARCHIVES_MAX: usize = 64;
 
-/// Everything that has arrived of one task.
+/// The data received so far for one incoming task.
 pub(crate) struct Inbox {
     target: Target,
     coming: Coming,
     bytes: u64,
     open: BTreeMap<String, Unpacking>,
-    /// The archives whose last chunk has come.
+    /// Archives whose last chunk has been received, but may not be written yet.
     ending: Vec<Unpacking>,
-    /// The files that wait for their next round.
+    /// State of each file archive between pre-copy rounds.
     files: BTreeMap<Archive, Files>,
     note: Option<Note>,
     checksums: Option<TreeChecksums>,
     storing: Option<Storing>,
-    /// The thread that brings files to the disk.
+    /// The thread that syncs received files to disk.
     flushing: Option<JoinHandle<()>>,
 }
 
-/// What the restore needs to know of a task after everything has arrived.
+/// The result of a completed transfer, which is the input to the restore.
 pub(crate) struct Received {
     pub(crate) note: Note,
-    /// The memory that was sent page by page, by the numbers of the containers. There is none if CRIU's images have all of it.
+    /// Memory that was sent as pages, by container index. Empty if the CRIU images contain all memory.
     pub(crate) memory: BTreeMap<u32, SealedStore>,
 }
 
@@ -68,21 +68,21 @@ impl Inbox {
         }
     }
 
-    /// Counts the bytes of a message, in the same way as the source.
+    /// Counts a message's payload bytes in the same way as the source does.
     pub(crate) fn count(&mut self, request: &MigrateRequest) {
         self.bytes += payload(request);
     }
 
-    /// Takes in a chunk of an archive.
+    /// Passes an archive chunk to the archive's writer thread.
     pub(crate) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         if !self.open.contains_key(&chunk.archive) {
-            // This is the next round of an archive whose last round may not be written yet.
+            // A new round of this archive must wait until the previous round is written.
             if self.ending.iter().any(|ending| ending.archive.to_string() == chunk.archive) {
                 self.settle().await?;
             }
             ensure!(
                 self.open.len() < OPEN_ARCHIVES_MAX,
-                "the source sends more than {OPEN_ARCHIVES_MAX} archives at once"
+                "the source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent archives"
             );
             let archive: Archive = chunk.archive.parse()?;
             let files = self.files.remove(&archive);
@@ -100,7 +100,7 @@ impl Inbox {
         if fed.is_err() { self.settle().await.map(drop) } else { Ok(()) }
     }
 
-    /// Takes in memory, or word of what has become of it.
+    /// Passes pages, or an update about pages, to the page store.
     pub(crate) async fn memory(&mut self, word: Word) -> Result<()> {
         let storing = match self.storing.take() {
             Some(storing) => storing,
@@ -113,17 +113,17 @@ impl Inbox {
         self.keep(storing, taken).await
     }
 
-    /// Keeps the store for what comes next. If its thread has ended, this returns the reason.
+    /// Retains the page writer for later messages, or returns its error if its thread has exited.
     async fn keep(&mut self, storing: Storing, goes_on: bool) -> Result<()> {
         if goes_on {
             self.storing = Some(storing);
             return Ok(());
         }
         let ended = storing.end().await;
-        Err(ended.err().unwrap_or_else(|| anyhow!("storing memory ended too early")))
+        Err(ended.err().unwrap_or_else(|| anyhow!("page store thread exited unexpectedly")))
     }
 
-    /// Waits until everything that has arrived is in its place. Returns how many bytes that are.
+    /// Waits until all received data has been written. Returns the number of bytes received.
     pub(crate) async fn settle(&mut self) -> Result<u64> {
         if let Some(storing) = self.storing.take() {
             let settled = storing.settle().await;
@@ -140,8 +140,8 @@ impl Inbox {
         Ok(self.bytes)
     }
 
-    /// Begins to bring the files of the last round to the disk, so that little is left to do when the task runs here.
-    /// Nobody waits for this.
+    /// Starts syncing the last round's files to disk in the background, to shorten the sync after the task
+    /// resumes.
     pub(crate) fn flush(&mut self) {
         if self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished()) {
             return;
@@ -149,30 +149,30 @@ impl Inbox {
         let (machine, id) = (self.target.machine.clone(), self.coming.id.clone());
         self.flushing = Some(tokio::task::spawn_blocking(move || {
             let flush = || {
-                // In the first round the directories don't exist yet.
+                // The directories don't exist yet in the first round.
                 let mut here = trees(&machine, &id)?.into_iter().filter(|(_, dir)| dir.exists());
                 here.try_for_each(|(_, dir)| anyhow::Ok(sync(&dir)?))
             };
             if let Err(error) = flush() {
-                tracing::warn!(instance = %id, "bring received files to the disk: {error:#}");
+                tracing::warn!(instance = %id, "failed to sync received files: {error:#}");
             }
         }));
     }
 
-    /// Completes the inbox after the last message. An error if something is missing.
+    /// Completes the transfer after the last message. Fails if any data is missing.
     pub(crate) async fn finish(mut self, sent_bytes: u64, clock: &mut Clock) -> Result<Received> {
         self.settle().await?;
-        ensure!(self.open.is_empty(), "the source did not end what it began");
-        ensure!(self.bytes == sent_bytes, "{} bytes arrived, but {sent_bytes} were sent", self.bytes);
+        ensure!(self.open.is_empty(), "the source ended the transfer with an incomplete archive");
+        ensure!(self.bytes == sent_bytes, "received {} bytes, but the source sent {sent_bytes}", self.bytes);
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
         if let Some(storing) = self.storing {
             for (container, store) in storing.end().await? {
-                memory.insert(container, store.seal().context("close the memory's store")?);
+                memory.insert(container, store.seal().context("failed to seal the page store")?);
             }
         }
         clock.lap("receive");
-        // If they are required and missing, everything that has arrived is reported as unlisted.
+        // If checksums are required but were not sent, an empty list makes verification fail.
         let required = (self.coming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
             let id = self.coming.id.clone();
@@ -186,11 +186,12 @@ impl Inbox {
             clock.lap("volumes");
         }
         failpoint::reach(&self.target.machine.config.name, "target-sealed").await?;
-        Ok(Received { note: self.note.context("the source sent no note")?, memory })
+        Ok(Received { note: self.note.context("the source sent no task metadata")?, memory })
     }
 }
 
-/// Brings the volumes of a task to the disk, and mounts them: what the task has synced must not depend on this node's memory.
+/// Syncs a task's volumes to disk and mounts them. Data that the task has synced must not exist only in this
+/// node's page cache.
 async fn complete_volumes(machine: &Machine, coming: Coming, files: BTreeMap<Archive, Files>) -> Result<()> {
     let complete = move |machine: &Machine| {
         for files in files.into_values() {
@@ -203,26 +204,26 @@ async fn complete_volumes(machine: &Machine, coming: Coming, files: BTreeMap<Arc
     machine.blocking(complete).await
 }
 
-/// An error if one is missing.
+/// Mounts the received volumes. Fails if a volume is missing.
 fn mount_volumes(machine: &Machine, coming: &Coming) -> Result<()> {
     for (name, home) in volumes(machine, &coming.id)? {
         if home.arriving().exists() {
             std::fs::rename(home.arriving(), home.image())?;
         }
-        ensure!(home.image().exists(), "the source didn't send volume {name}");
-        home.mount().with_context(|| format!("mount volume {name}"))?;
+        ensure!(home.image().exists(), "the source did not send volume {name}");
+        home.mount().with_context(|| format!("failed to mount volume {name}"))?;
     }
     Ok(())
 }
 
-/// One round of an archive, which is written while it arrives.
+/// A worker thread that writes one round of an archive as it arrives.
 struct Unpacking {
     archive: Archive,
     chunks: mpsc::Sender<Part>,
     work: JoinHandle<Result<Taken>>,
 }
 
-/// The thread has ended before the archive did. The thread's result says why.
+/// The worker thread exited before the end of the archive. The thread's result has the cause.
 struct Ended;
 
 impl Unpacking {
@@ -244,6 +245,6 @@ impl Unpacking {
 
     async fn end(self) -> Result<Taken> {
         drop(self.chunks);
-        self.work.await.context("a worker panicked")?.with_context(|| format!("write the {}", self.archive))
+        self.work.await.context("worker thread panicked")?.with_context(|| format!("failed to write the {}", self.archive))
     }
 }

@@ -1,7 +1,7 @@
-//! Receives memory over a further connection.
+//! Receives memory over an additional, parallel connection.
 //!
-//! The memory goes into the store of the transfer that is under way. The end of a round is answered when everything
-//! before it is stored. The source sends nothing here that has to come before or after something on another
+//! The pages go into the page store of the running transfer. The end of a pre-copy round is acknowledged once
+//! all earlier pages are stored. The source sends nothing here that must be ordered relative to another
 //! connection.
 
 use super::Target;
@@ -19,12 +19,12 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// How long to wait for the first pages on the first connection. They open the store.
+/// How long to wait for the first pages on the main connection, which create the page store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Words = mpsc::Sender<Word>;
 
-/// Serves the source of a transfer that is under way: takes in memory over one more connection.
+/// Handles a parallel memory stream from the source of a running transfer.
 pub(crate) async fn receive(
     target: Target,
     source: NodeName,
@@ -32,24 +32,24 @@ pub(crate) async fn receive(
 ) -> Result<ReceiverStream<Result<MigrateResponse, Status>>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must name the migration"));
+        return Err(Status::invalid_argument("the first message must identify the migration"));
     };
     let id = incoming(&target, &source, &start)?;
     let words = store(&target, &id).await?;
     let (answer, answers) = mpsc::channel(4);
     tokio::spawn(async move {
         if let Err(error) = attend(requests, &words, &answer).await {
-            tracing::warn!(instance = %id, "receive on a further connection: {error:#}");
-            // If the source is gone, it needs no answer.
+            tracing::warn!(instance = %id, "failed to receive parallel memory stream: {error:#}");
+            // The send fails only if the source has disconnected.
             let _ = answer.send(Err(Status::aborted(format!("{error:#}")))).await;
         }
     });
     Ok(ReceiverStream::new(answers))
 }
 
-/// Finds the instance that this source sends, in the assignment.
+/// Looks up the instance that `source` is migrating in this node's assignment.
 fn incoming(target: &Target, source: &NodeName, start: &MigrateStart) -> Result<InstanceId, Status> {
-    let malformed = |_| Status::invalid_argument("the migration's name is malformed");
+    let malformed = |_| Status::invalid_argument("invalid migration ID");
     let migration: MigrationId = start.migration.parse().map_err(malformed)?;
     let assignment = target.node.assignment();
     let assigned = assignment.migrations.get(&migration).filter(|m| m.side == Side::Target);
@@ -63,7 +63,7 @@ async fn store(target: &Target, id: &InstanceId) -> Result<Words, Status> {
     let mut stores = target.stores.subscribe();
     let found = timeout(STORE_TIMEOUT, stores.wait_for(|stores| stores.contains_key(id))).await;
     let words = found.ok().and_then(Result::ok).and_then(|stores| stores.get(id).cloned());
-    words.ok_or_else(|| Status::failed_precondition(format!("no memory of {id} arrives here")))
+    words.ok_or_else(|| Status::failed_precondition(format!("this node is not receiving memory for {id}")))
 }
 
 async fn attend(
@@ -71,9 +71,9 @@ async fn attend(
     words: &Words,
     answer: &mpsc::Sender<Result<MigrateResponse, Status>>,
 ) -> Result<()> {
-    let over = || anyhow!("the memory isn't stored any more");
+    let over = || anyhow!("the page store is closed");
     // The source closes the connection after the last round.
-    while let Some(request) = requests.message().await.context("the source's connection broke")? {
+    while let Some(request) = requests.message().await.context("lost connection to the source")? {
         match request.message {
             Some(Message::Pages(pages)) => {
                 let pages = tokio::task::block_in_place(|| decode(pages))?;
@@ -85,10 +85,10 @@ async fn attend(
                 settled.await.map_err(|_| over())?;
                 let stored = MigrateStored { round: round.number, position: 0 };
                 let message = Some(migrate_response::Message::Stored(stored));
-                // If the source is gone, it needs no answer.
+                // The send fails only if the source has disconnected.
                 let _ = answer.send(Ok(MigrateResponse { message })).await;
             }
-            other => bail!("the source sends {other:?} on a connection for memory"),
+            other => bail!("unexpected message on a memory stream: {other:?}"),
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Looks what this node lacks for a task that is to come here.
+//! Checks whether this node meets the requirements of an incoming task.
 
 use crate::instance::{Demand, dump_room};
 use crate::machine::Machine;
@@ -7,11 +7,11 @@ use container_checkpoint::preflight::{Blocker, Needs, Offer, Resource};
 use dray_model::node::is_older;
 use std::fmt;
 
-/// Why this node can't take a task.
+/// Why this node can't accept a task.
 pub(crate) enum Lack {
-    /// The machine doesn't have something.
+    /// The node lacks a feature or resource.
     Need(Blocker),
-    /// A container would be killed here for what it has written.
+    /// A container has written more than this node's limit, and would be killed after the migration.
     Files { written_bytes: u64, allowed_bytes: u64 },
 }
 
@@ -19,12 +19,12 @@ impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Lack::Need(need @ Blocker::Room { of: Resource::Disk, .. }) => {
-                write!(f, "{need} (only what is free beyond `limits.disk_reserve` counts)")
+                write!(f, "{need} (excluding the space reserved by `limits.disk_reserve`)")
             }
             Lack::Need(need) => write!(f, "{need}"),
             Lack::Files { written_bytes, allowed_bytes } => write!(
                 f,
-                "it has written {} MiB outside of its volumes, and the target allows {} MiB \
+                "the task has written {} MiB outside its volumes, but the target allows {} MiB \
                  (`limits.container_files`): choose another target, or raise that limit",
                 written_bytes.div_ceil(1 << 20),
                 allowed_bytes >> 20
@@ -33,10 +33,11 @@ impl fmt::Display for Lack {
     }
 }
 
-/// Reads what a task needs, as the source has written it. Returns that, and what this node lacks of it.
+/// Parses a task's requirements as serialized by the source. Returns them along with those that this node
+/// doesn't meet.
 pub(crate) fn unmet(machine: &Machine, needs: &[u8]) -> Result<(Needs, Vec<Lack>)> {
     let Demand { needs, written_bytes } =
-        serde_json::from_slice(needs).context("understand what the task needs")?;
+        serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
     let mut offer = Offer::here(&needs, &machine.config.data_dir, dump_room(machine)?)?;
     offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.bounds.reserve.bytes);
     let mut unmet = needs.unmet(&offer);
@@ -46,7 +47,8 @@ pub(crate) fn unmet(machine: &Machine, needs: &[u8]) -> Result<(Needs, Vec<Lack>
     Ok((needs, unmet.into_iter().map(Lack::Need).chain(files).collect()))
 }
 
-/// This node's CRIU must not be older than the source's. The scheduler has the same rule when it chooses a target.
+/// Returns a blocker if this node's CRIU is older than the source's. The scheduler applies the same rule when
+/// it picks a target.
 fn older_criu(here: &str, source: String) -> Option<Blocker> {
     is_older(here, &source).then(|| Blocker::OlderCriu { source, target: here.to_owned() })
 }

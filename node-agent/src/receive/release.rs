@@ -1,4 +1,4 @@
-//! Lets a restored container run, once this node owns the task.
+//! Resumes a restored container once this node owns the task.
 
 use super::Target;
 use crate::failpoint;
@@ -19,16 +19,16 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// How long a released container may take until it runs.
+/// Timeout for a released container to reach the running state.
 const RUN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause before a container is connected again after that has failed.
+/// Delay between attempts to connect a container to the network.
 const CONNECT_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The pause before a release that has failed is tried again. It is short, because clients are waiting.
+/// Delay before retrying a failed resume. Short, because clients are waiting.
 pub(crate) const RELEASE_RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How often connecting a container is tried before the whole release counts as failed, and is tried again.
+/// Number of attempts to connect a container before the whole resume fails and is retried.
 const CONNECT_TRIES: u32 = 5;
 
-/// Lets a restored container run, and tells what came of it.
+/// Resumes a restored container and returns the outcome as an event.
 pub(crate) async fn release(target: &Target, id: &InstanceId) -> Event {
     let began_us = unix_us();
     let began = Instant::now();
@@ -45,21 +45,22 @@ pub(crate) async fn release(target: &Target, id: &InstanceId) -> Event {
             Event::Released { steps: vec![step], freeze_us }
         }
         Err(error) => {
-            tracing::warn!(instance = %id, "let the container run: {error:#}");
+            tracing::warn!(instance = %id, "failed to resume container: {error:#}");
             tokio::time::sleep(RELEASE_RETRY_PAUSE).await;
             match ended(&target.machine, id).await {
                 Some((exit, reason)) => Event::Exited { exit, stable: false, reason },
-                // The container is all that there is of the task, so it is kept, and this is tried again.
+                // The container holds the task's only state, so keep it and retry.
                 None => Event::Restored { steps: Vec::new() },
             }
         }
     }
 }
 
-/// How a restored container has ended, and why. `None` if it hasn't, or if nobody knows.
+/// Returns the exit status and reason of a restored container, or `None` if it hasn't exited or its state is
+/// unknown.
 pub(super) async fn ended(machine: &Machine, id: &InstanceId) -> Option<(Exit, Option<String>)> {
     let state = match timeout(RUN_TIMEOUT, find(machine, id)).await {
-        // A shim that doesn't answer may still have the container.
+        // An unresponsive shim may still be running the container.
         Err(_) => return None,
         Ok(Ok(Adopted::Live(_, state))) if state.phase != Phase::Exited => return None,
         Ok(Ok(Adopted::Live(_, state) | Adopted::Dead(Some(state)))) => state.exit,
@@ -68,7 +69,7 @@ pub(super) async fn ended(machine: &Machine, id: &InstanceId) -> Option<(Exit, O
     Some(state.map_or((life::lost(), None), |exit| (model_exit(&exit), exit.error)))
 }
 
-/// The assigned task, and until when it may run. If the task needs a lease, this waits for one.
+/// Returns the assigned task and its lease expiry. If the task requires a lease, waits for one.
 async fn leased(target: &Target, id: &InstanceId) -> Result<(TaskAssignment, Option<u64>)> {
     failpoint::reach(&target.machine.config.name, "target-committed").await?;
     let task = target.node.task(id)?;
@@ -76,8 +77,8 @@ async fn leased(target: &Target, id: &InstanceId) -> Result<(TaskAssignment, Opt
     Ok((task, lease))
 }
 
-/// Lets a restored container run. Returns when the source has frozen it, in Unix µs. This may be repeated until the
-/// container ends.
+/// Resumes a restored container. Returns the time at which the source froze it, in Unix µs. Safe to retry
+/// until the container exits.
 pub(super) async fn try_release(
     target: &Target,
     id: &InstanceId,
@@ -91,7 +92,8 @@ pub(super) async fn try_release(
         let instance = id.clone();
         let resume = move |machine: &Machine| {
             restore_io_limits(machine, &instance);
-            // All containers go on at the same time. The main container is told last: as long as it waits, the next agent releases all.
+            // All containers resume together. The main container goes last: while it is still held, a
+            // restarted agent releases all of them.
             let mut released = Vec::new();
             for member in active(machine, &instance)?.iter().rev() {
                 let (container, _) = live(machine, member)?;
@@ -104,9 +106,10 @@ pub(super) async fn try_release(
         };
         target.machine.blocking(resume).await
     };
-    // The container's sockets are restored, so no packet will be answered with a reset.
+    // The container's sockets are restored, so no packet will trigger a TCP reset.
     match packets {
-        // Both at once, because both take time. What the container sends before it is connected is kept.
+        // Resume and connect concurrently, since both take time. Outgoing packets are buffered until the
+        // container is connected.
         Some(packets) => {
             let (resumed, connected) =
                 tokio::join!(resume, connect(&target.machine, id, task.ip, Some(packets)));
@@ -119,34 +122,35 @@ pub(super) async fn try_release(
         }
     }
     if let Err(error) = failpoint::reach(&target.machine.config.name, "target-filling").await {
-        tracing::warn!(instance = %id, "the container runs in spite of this: {error:#}");
+        tracing::warn!(instance = %id, "ignoring error after container resumed: {error:#}");
     }
     Ok(frozen_us)
 }
 
-/// Opens the container's loopback link. An agent that was killed during the restore has left the link closed.
+/// Unblocks the container's loopback interface, which stays blocked if the agent was killed during the
+/// restore.
 async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
     let id = id.clone();
     let open = move |machine: &Machine| {
-        let init = live(machine, &id)?.1.init.context("the container has no init")?;
-        let init = Process::open(init)?.context("the container has ended")?;
-        loopback::open(init.network()?).context("open its loopback link")
+        let init = live(machine, &id)?.1.init.context("the container has no init process")?;
+        let init = Process::open(init)?.context("the container has exited")?;
+        loopback::open(init.network()?).context("failed to unblock the container's loopback interface")
     };
     machine.blocking(open).await
 }
 
-/// Brings the container's files to the disk. What the container had synced on the source must be synced here before
-/// the migration counts as over.
+/// Syncs the container's files to disk. Data that the container synced on the source must be durable on the
+/// target before the migration completes.
 async fn settle(machine: &Machine, id: &InstanceId) {
     let name = id.clone();
     let synced = machine
         .blocking(move |machine| trees(machine, &name)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?)));
     if let Err(error) = synced.await {
-        tracing::error!(instance = %id, "bring the container's files to the disk: {error:#}");
+        tracing::error!(instance = %id, "failed to sync container files: {error:#}");
     }
 }
 
-/// Connects a container to the network, and delivers the packets that were kept for it and from it.
+/// Connects a container to the network and delivers its buffered incoming and outgoing packets.
 async fn connect(machine: &Machine, id: &InstanceId, ip: Ipv4Addr, packets: Option<Packets>) -> Result<()> {
     let network = machine.network()?;
     let name = id.to_string();
@@ -154,24 +158,24 @@ async fn connect(machine: &Machine, id: &InstanceId, ip: Ipv4Addr, packets: Opti
     if let Some(Packets { incoming, outgoing, .. }) = packets {
         let released = network.release_to_instance(incoming, &name).await.map(drop);
         if let Err(error) = released.and_then(|()| network.release_outgoing(outgoing).map(drop)) {
-            // The packets will be sent again, and the task runs without them.
-            tracing::warn!(instance = %id, "deliver the packets that were kept: {error}");
+            // Not fatal: the packets will be retransmitted.
+            tracing::warn!(instance = %id, "failed to deliver buffered packets: {error}");
         }
     }
     if let Err(error) = network.announce(ip) {
-        tracing::warn!(instance = %id, "announce the task's address: {error}");
+        tracing::warn!(instance = %id, "failed to announce task address: {error}");
     }
     Ok(())
 }
 
-/// Lets packets through to a container and from it. This is tried several times, because a container that runs must
-/// be reachable.
+/// Unblocks traffic to and from a container. Retries on failure, because a running container must be
+/// reachable.
 async fn lower_shield(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<()> {
     let network = machine.network()?;
     for tried in 1.. {
         match network.lower_shield(name, ip).await {
             Err(error) if tried < CONNECT_TRIES => {
-                tracing::warn!(instance = name, tried, "connect the container: {error}");
+                tracing::warn!(instance = name, tried, "failed to connect container: {error}");
                 tokio::time::sleep(CONNECT_RETRY_PAUSE).await;
             }
             lowered => return Ok(lowered?),
@@ -180,17 +184,17 @@ async fn lower_shield(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<()>
     Ok(())
 }
 
-/// Tells CRIU to let the container run, and waits until it runs. If an earlier try has done that already, the shim
-/// says so.
+/// Lets CRIU resume the container and waits until it is running. Returns at once if an earlier attempt
+/// already resumed it.
 fn run(container: &Container) -> Result<()> {
     let mut events = container.events()?;
     let deadline = Instant::now() + RUN_TIMEOUT;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        match events.next_within(left)?.context("the shim ended")? {
+        match events.next_within(left)?.context("the shim exited")? {
             ShimEvent::State { state } => match state.phase {
                 Phase::Running => return Ok(()),
-                Phase::Exited => return Err(anyhow!("it has ended")),
+                Phase::Exited => return Err(anyhow!("the container has exited")),
                 _ if state.held == Some(Hook::PostRestore) => {
                     container.answer(Hook::PostRestore, true)?;
                 }
@@ -198,7 +202,7 @@ fn run(container: &Container) -> Result<()> {
             },
             ShimEvent::Restored { .. } => return Ok(()),
             ShimEvent::RestoreFailed { message } => return Err(anyhow!(message)),
-            ShimEvent::Exited { exit } => return Err(anyhow!("it ended with code {}", exit.code)),
+            ShimEvent::Exited { exit } => return Err(anyhow!("the container exited with code {}", exit.code)),
             ShimEvent::Fenced | ShimEvent::Unfenced | ShimEvent::Held { .. } | ShimEvent::Filled { .. } => {}
         }
     }

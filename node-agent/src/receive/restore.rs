@@ -1,4 +1,4 @@
-//! Restores a task from what has arrived, and keeps it still.
+//! Restores a task from the received data and leaves it frozen.
 
 use super::Target;
 use super::fetch::fetch;
@@ -28,35 +28,34 @@ use std::time::Duration;
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
-/// How long CRIU may take from one hook to the next.
+/// Timeout for CRIU to get from one hook to the next.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a shim may take to say why a restore has failed.
+/// Timeout for a shim to report why a restore failed.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Everything that is made ready while the task still runs on the source, so that little is left to do once it is
-/// frozen.
+/// A restore that is prepared while the task still runs on the source, to keep the freeze time short.
 pub(crate) struct Ready {
     target: Target,
     id: InstanceId,
     ip: Ipv4Addr,
-    /// A second address, which only the task itself can use. A checkpoint of another task needs it: sockets may be
-    /// bound to that task's address.
+    /// A secondary IP address, reachable only from within the task. Needed to restore another task's
+    /// checkpoint, whose sockets may be bound to that task's address.
     pub(super) also: Option<Ipv4Addr>,
     container: Container,
     events: broadcast::Receiver<Arc<ShimEvent>>,
-    /// The task's other containers, once it is known which of them run.
+    /// The task's sidecars, filled in once the source reports which of them are running.
     companions: Vec<Companion>,
-    /// Whether the containers share a pid namespace.
+    /// Whether the containers share a PID namespace.
     share_processes: bool,
     incoming: Option<Incoming>,
-    /// Whether packets for the task may be kept back by now.
+    /// Whether buffering of the task's incoming packets may have started.
     holding: bool,
-    /// Lets the restored processes get into their cgroup without a wait.
+    /// Lets the restored processes join their cgroup without delay.
     moves: Option<QuickMoves>,
     priority: Option<FreezePriority>,
 }
 
-/// A container beside the main one that is to be restored.
+/// A sidecar container to restore.
 struct Companion {
     member: Member,
     container: Container,
@@ -64,7 +63,8 @@ struct Companion {
 }
 
 impl Ready {
-    /// Finds the shim that waits for the task. The container's end is told only after `told` has come.
+    /// Connects to the shim that is waiting for the task. The container's exit is not reported until `told`
+    /// fires.
     pub(crate) async fn make(
         target: &Target,
         id: &InstanceId,
@@ -77,7 +77,7 @@ impl Ready {
             .machine
             .blocking(move |machine| match machine.runtime.adopt(&runtime_id(&name))? {
                 Adopted::Live(container, _) => Ok(container),
-                Adopted::Dead(_) => bail!("the waiting shim is gone"),
+                Adopted::Dead(_) => bail!("the shim prepared for the restore has exited"),
             })
             .await?;
         let events = watch_when(told, target.life.clone(), id.clone(), &container)?;
@@ -98,7 +98,8 @@ impl Ready {
         })
     }
 
-    /// Does what must be done shortly before the freeze: it takes time, and must not last for long.
+    /// Gives the instance CPU priority and speeds up cgroup attachment. Called just before the freeze,
+    /// because the setup is slow but must not stay in effect for long.
     pub(crate) async fn poise(&mut self) {
         if self.moves.is_some() {
             return;
@@ -109,16 +110,16 @@ impl Ready {
         let poised = tokio::task::spawn_blocking(move || {
             (FreezePriority::new(&target.machine, &target.node, &id), QuickMoves::begin(&[dir]).once_quick())
         });
-        // If this fails, the restore only takes longer.
+        // A failure only slows down the restore.
         (self.priority, self.moves) = poised.await.ok().unzip();
     }
 
-    /// Keeps back what this node sends to the task, because the source has frozen it. This must not begin earlier:
-    /// the task would miss those packets.
+    /// Starts buffering the packets that this node sends to the task, once the source has frozen it. Starting
+    /// earlier would keep packets from the running task.
     pub(crate) async fn frozen(&mut self) -> Result<()> {
         if let Some(incoming) = self.incoming.as_ref().filter(|_| !self.holding) {
-            // Noted first: the move may be called off while the kernel is being told, and the packets must be given
-            // back then, too.
+            // Set the flag first: if the migration is canceled during the kernel call, the packets must still
+            // be released.
             self.holding = true;
             self.target.machine.network()?.begin_incoming(incoming).await?;
             failpoint::reach(&self.target.machine.config.name, "target-holding").await?;
@@ -126,7 +127,7 @@ impl Ready {
         Ok(())
     }
 
-    /// Restores the task. When this returns, it is frozen, and nothing of it has run.
+    /// Restores the task. On return the task is frozen and has not executed any code.
     pub(crate) async fn restore(&mut self, mut received: Received, clock: &mut Clock) -> Result<()> {
         self.frozen().await?;
         self.find_companions(&received.note)?;
@@ -160,16 +161,16 @@ impl Ready {
                 begin(&target.machine, container, received.memory.remove(&member.number)).await?;
             }
         }
-        // While CRIU makes the processes. Nothing of them has run.
+        // Runs while CRIU creates the processes, none of which has executed yet.
         let network = target.machine.network()?;
-        network.lead_back(&received.note.flows).await.context("lead its connections to the outside back")?;
+        network.lead_back(&received.note.flows).await.context("failed to route the task's external connections through their original node")?;
         let moves = self.moves.take();
-        // Dropping this waits for a thread.
+        // The drop joins a thread, so it blocks.
         tokio::task::spawn_blocking(move || drop(moves));
         self.await_processes(received.memory).await?;
         failpoint::reach(&target.machine.config.name, "target-restoring").await?;
-        let namespace = init.network().context("open its network namespace")?;
-        target.machine.blocking(move |_| loopback::open(namespace).context("open its loopback link")).await?;
+        let namespace = init.network().context("failed to open the container's network namespace")?;
+        target.machine.blocking(move |_| loopback::open(namespace).context("failed to unblock the container's loopback interface")).await?;
         clock.lap("restore processes");
         find_peers(&target.machine, pid);
         wake_senders(&target.machine, id);
@@ -183,12 +184,13 @@ impl Ready {
                 if self.companions.is_empty() { health.standing } else { standing(&target.machine, id) };
             target.node.happened(id, Event::Examined(all)).await;
         }
-        let incoming = self.incoming.take().context("the task was restored already")?;
+        let incoming = self.incoming.take().context("the task was already restored")?;
         target.life.packets.put(id, Packets { incoming, outgoing, frozen_us: received.note.frozen_us });
         Ok(())
     }
 
-    /// Takes in what the source says of the other containers, and begins to watch those that are to be restored.
+    /// Applies the source's metadata about the secondary containers, and starts watching those that will be
+    /// restored.
     fn find_companions(&mut self, note: &Note) -> Result<()> {
         let machine = &self.target.machine;
         for member in members(machine, &self.id)?.into_iter().skip(1) {
@@ -198,7 +200,8 @@ impl Ready {
                 .with_context(|| format!("the source has no container {}", member.name))?;
             if let Some(finished) = &said.finished {
                 member.note_finished(machine, finished)?;
-                // Its CRIU needn't wait any longer. An init container has neither a shim nor a CRIU here.
+                // Release the waiting CRIU. An init container has neither a shim nor a CRIU process on the
+                // target.
                 let _none = live(machine, &member).map(|(container, _)| container.release());
                 continue;
             }
@@ -210,8 +213,9 @@ impl Ready {
         Ok(())
     }
 
-    /// Waits until the processes of all containers are there. In a shared pid namespace the companions are only now restored, one
-    /// after the other: a helper of one CRIU could take a pid that another CRIU needs.
+    /// Waits until the processes of all containers are restored. In a shared PID namespace the sidecars are
+    /// restored only now, one at a time, because a helper process of one CRIU could take a PID that another
+    /// CRIU needs.
     async fn await_processes(&mut self, mut memory: BTreeMap<u32, SealedStore>) -> Result<()> {
         let main = held(&mut self.events, Hook::PostRestore);
         if !self.share_processes {
@@ -227,15 +231,16 @@ impl Ready {
         Ok(())
     }
 
-    /// An error if the restored task isn't held any more. This is the last check before the migration can commit,
-    /// so the shim is asked: its word may not have arrived here yet. Returns how many microseconds the verification took.
+    /// Checks that the restored task is still held by CRIU. This is the last check before the commit, so it
+    /// queries the shim, whose events may not have arrived yet. Returns the verification time in
+    /// microseconds.
     pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
         for Companion { member, container, .. } in &self.companions {
             let container = container.clone();
             let state = self.target.machine.blocking(move |_| Ok(container.status()?)).await?;
             ensure!(
                 state.held == Some(Hook::PostRestore),
-                "the restore of container {} has ended",
+                "the restore of container {} exited before the commit",
                 member.name
             );
         }
@@ -246,14 +251,14 @@ impl Ready {
         }
         Err(reason(&mut self.events)
             .await
-            .unwrap_or_else(|| anyhow!("the restore has ended before the commit")))
+            .unwrap_or_else(|| anyhow!("the restore exited before the commit")))
     }
 
-    /// Gives up, because the task doesn't come. The packets that were kept back go to the node that has it.
+    /// Abandons the restore and forwards the buffered packets to the node that still runs the task.
     pub(crate) async fn give_up(mut self) {
         let Some(incoming) = self.incoming.take().filter(|_| self.holding) else { return };
         if let Err(error) = give_back(&self.target.machine, incoming).await {
-            tracing::warn!(instance = %self.id, "send on the packets that were kept back: {error:#}");
+            tracing::warn!(instance = %self.id, "failed to forward buffered packets: {error:#}");
         }
     }
 }
@@ -277,26 +282,27 @@ async fn begin(machine: &Machine, container: &Container, memory: Option<SealedSt
         .await
 }
 
-/// Connects the restored network namespace. A shield lets no packet through yet, and the loopback link is closed.
+/// Connects the restored network namespace, with external traffic and the loopback interface still blocked.
 async fn join(
     machine: &Machine,
     id: &InstanceId,
     (ip, also): (Ipv4Addr, Option<Ipv4Addr>),
     init: &Process,
 ) -> Result<Outgoing> {
-    let namespace = init.network().context("open its network namespace")?;
-    machine.blocking(move |_| loopback::close(namespace).context("close its loopback link")).await?;
+    let namespace = init.network().context("failed to open the container's network namespace")?;
+    machine.blocking(move |_| loopback::close(namespace).context("failed to block the container's loopback interface")).await?;
     connect(machine, id, ip, init).await?;
     if let Some(also) = also {
-        let namespace = NetNs::from(init.network().context("open its network namespace")?);
+        let namespace = NetNs::from(init.network().context("failed to open the container's network namespace")?);
         add_own_address(&namespace, also)
             .await
-            .with_context(|| format!("give the container {also} as a second address"))?;
+            .with_context(|| format!("failed to add secondary address {also} to the container"))?;
     }
     Ok(machine.network()?.hold_outgoing(&id.to_string()).await?)
 }
 
-/// Finds out where those are to whom the restored processes have connections. Nobody waits for it: meanwhile the migration commits.
+/// Resolves the locations of the restored processes' connection peers in the background while the migration
+/// commits.
 fn find_peers(machine: &Machine, pid: i32) {
     let machine = machine.clone();
     tokio::task::spawn_blocking(move || {
@@ -304,13 +310,14 @@ fn find_peers(machine: &Machine, pid: i32) {
         if let Err(error) = asked {
             tracing::debug!(
                 pid,
-                "look for the peers of a restored task, whose first packets to them will wait: {error:#}"
+                "failed to resolve the peers of a restored task; its first packets will be delayed: {error:#}"
             );
         }
     });
 }
 
-/// Lets the data flow that waits in connections within the task. Nobody waits for this: TCP's timers would do it, too.
+/// Restarts the flow of queued data on TCP connections within the task. Runs in the background, since TCP
+/// timers would eventually do the same.
 fn wake_senders(machine: &Machine, id: &InstanceId) {
     let (machine, id) = (machine.clone(), id.clone());
     tokio::task::spawn_blocking(move || {
@@ -321,7 +328,7 @@ fn wake_senders(machine: &Machine, id: &InstanceId) {
             Ok(wake_local_senders(&freezer)?)
         };
         if let Err(error) = active(&machine, &id).and_then(|members| members.iter().try_for_each(wake)) {
-            tracing::debug!(instance = %id, "wake the connections within a restored task: {error:#}");
+            tracing::debug!(instance = %id, "failed to wake local connections of a restored task: {error:#}");
         }
     });
 }
@@ -336,12 +343,12 @@ async fn answer(machine: &Machine, container: &Container, hook: Hook) -> Result<
         .await
 }
 
-/// Asks the shim's events why the restore has failed.
+/// Waits briefly for a shim event that explains why the restore failed.
 async fn reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Option<anyhow::Error> {
     timeout(REASON_TIMEOUT, held(events, Hook::PostRestore)).await.ok()?.err()
 }
 
-/// Waits until CRIU stops in a hook. Returns the process that CRIU names.
+/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports.
 async fn held(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: Hook) -> Result<i32> {
     let wait = async {
         loop {
@@ -352,14 +359,14 @@ async fn held(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: Hook) ->
             }
         }
     };
-    timeout(HOOK_TIMEOUT, wait).await.map_err(|_| anyhow!("CRIU takes too long to restore the container"))?
+    timeout(HOOK_TIMEOUT, wait).await.map_err(|_| anyhow!("timed out waiting for CRIU to restore the container"))?
 }
 
-/// An error if a restore can't go on after an event of the shim.
+/// Fails if the shim event means that the restore cannot continue.
 fn check(event: &ShimEvent) -> Result<()> {
     match event {
-        ShimEvent::RestoreFailed { message } => bail!("restore: {message}"),
-        ShimEvent::Exited { exit } => bail!("the restored container ended with code {}", exit.code),
+        ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),
+        ShimEvent::Exited { exit } => bail!("the restored container exited with code {}", exit.code),
         ShimEvent::State { .. }
         | ShimEvent::Fenced
         | ShimEvent::Unfenced

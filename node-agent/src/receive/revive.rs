@@ -1,4 +1,5 @@
-//! Makes a container from a checkpoint instead of its image. The checkpoint's file plays the part of a move's source.
+//! Starts a container from a checkpoint instead of its image. The checkpoint file stands in for a migration
+//! source.
 
 use super::Target;
 use super::inbox::Inbox;
@@ -23,10 +24,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// How many messages may be read from the file before they are needed.
+/// Number of messages to read ahead from the checkpoint file.
 const MESSAGES: usize = 4;
 
-/// Restores a checkpoint and lets the container run. The node must own the task.
+/// Restores a checkpoint and resumes the container. This node must own the task.
 pub(crate) async fn revive(
     target: &Target,
     id: &InstanceId,
@@ -39,7 +40,7 @@ pub(crate) async fn revive(
     prepare(&target.life, id, task, Connections::Close).await?;
     let who = Who { ip: task.ip, had_ids: Some(file.header().first_id) };
     let mut ready = Ready::make(target, id, task, told).await?;
-    // Sockets may be bound to the address of the task that was captured.
+    // Sockets may be bound to the address of the checkpointed task.
     ready.also = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
     let inbox = Inbox::new(
         target,
@@ -57,17 +58,17 @@ pub(crate) async fn revive(
         if ended(&target.machine, id).await.is_some() {
             return Err(error);
         }
-        // The container is there, so trying again is better than another restore.
-        tracing::warn!(instance = %id, "let the container run: {error:#}");
+        // The container exists, so retrying the resume is better than restoring again.
+        tracing::warn!(instance = %id, "failed to resume container: {error:#}");
         tokio::time::sleep(RELEASE_RETRY_PAUSE).await;
     }
 }
 
-/// Reads what the checkpoint needs. An error if this node lacks something of it.
+/// Parses the checkpoint's requirements. Fails if this node doesn't meet them.
 fn check(machine: &Machine, file: &Chain) -> Result<Needs> {
     let (needs, unmet) = unmet(machine, &serde_json::to_vec(&file.header().needs)?)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
-    ensure!(unmet.is_empty(), "the checkpoint can't be restored on this node: {}", unmet.join("; "));
+    ensure!(unmet.is_empty(), "checkpoint cannot be restored on this node: {}", unmet.join("; "));
     Ok(needs)
 }
 
@@ -79,17 +80,17 @@ async fn fill(
 ) -> Result<()> {
     let (to, messages) = mpsc::channel(MESSAGES);
     let reading = tokio::task::spawn_blocking(move || {
-        let read = file.replay(&mut |message| to.blocking_send(Ok(message)).context("no longer wanted"));
+        let read = file.replay(&mut |message| to.blocking_send(Ok(message)).context("restore canceled"));
         if let Err(error) = read {
-            // If nobody listens any more, the restore has failed for a reason of its own.
+            // If the receiver is gone, the restore has already failed with its own error.
             let _ = to.blocking_send(Err(Status::data_loss(format!("{error:#}"))));
         }
     });
-    // A file needs no answers.
+    // There is no source to respond to, so responses are discarded.
     let (answer, _) = mpsc::channel(1);
     let mut clock = Clock::begin(Side::Target);
     let received = receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
-    reading.await.map_err(|_| anyhow!("a worker panicked"))?;
+    reading.await.map_err(|_| anyhow!("worker thread panicked"))?;
     next_generation(machine, id)?;
     ready.restore(received, &mut clock).await
 }

@@ -1,4 +1,4 @@
-//! Stores a task's memory while it arrives, on a thread of its own.
+//! Writes an incoming task's memory to page stores, on a dedicated thread.
 
 use super::Target;
 use super::budget::{Share, most_bytes};
@@ -15,39 +15,39 @@ use std::path::PathBuf;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// Something for the store's thread to do.
+/// A command for the page store thread.
 pub(crate) enum Word {
-    /// Store these pages.
+    /// Validate, decompress and store pages.
     Pages(MigratePages),
-    /// Store these pages. They were checked and decompressed already.
+    /// Store pages that are already validated and decompressed.
     Unpacked(Pages),
-    /// Drop these pages.
+    /// Discard previously stored pages.
     Drop(MigrateDrop),
-    /// Note that these pages will be fetched later.
+    /// Mark pages as missing, to be fetched by post-copy.
     Missing(MigrateMissing),
-    /// Forget everything of a process.
+    /// Discard all state of a process.
     Forget(u32),
-    /// Note which mappings CRIU's images leave out.
+    /// Record the mappings that are excluded from the CRIU images.
     Carried(MigrateCarried),
-    /// Answer. Everything before this in the queue is stored by then.
+    /// Reply once all earlier commands have been applied.
     Settle(oneshot::Sender<()>),
-    /// End: nothing more comes.
+    /// Stop the thread.
     Last,
 }
 
-/// The queues of all stores into which memory is arriving, by instance.
+/// Command queues of all page stores that are receiving memory, by instance.
 pub(super) type Stores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<Word>>>;
 
-/// A store that is being filled by its thread.
+/// Handle to the thread that fills a task's page stores.
 pub(super) struct Storing {
     words: mpsc::Sender<Word>,
     work: JoinHandle<Result<BTreeMap<u32, Store>>>,
-    /// Kept until everything has arrived.
+    /// Held until the transfer completes.
     _share: Share,
     _arriving: Arriving,
 }
 
-/// Lets further connections find the store, until this is dropped.
+/// Makes a page store visible to parallel memory streams until dropped.
 struct Arriving {
     stores: Stores,
     id: InstanceId,
@@ -60,11 +60,12 @@ impl Drop for Arriving {
 }
 
 impl Storing {
-    /// Begins a store for a task that says it needs so many bytes.
+    /// Starts the page store thread for a task with a declared size of `needs_bytes`.
     pub(super) fn begin(target: &Target, id: &InstanceId, needs_bytes: u64) -> Result<Storing> {
         let share = target.budget.share(needs_bytes)?;
         let containers = members(&target.machine, id)?.len() as u64;
-        // Nobody knows which container has the memory. Only a share that is too small for the task is divided.
+        // The memory usage per container is unknown, so split the reservation only if it is too small for the
+        // whole task.
         let store_bytes = if share.bytes >= needs_bytes {
             share.bytes
         } else {
@@ -76,7 +77,7 @@ impl Storing {
             containers,
             store_bytes,
         };
-        // The main container always gets a pager, which says when the task has all of its memory.
+        // The main container always gets a pager, which reports when the task has all of its memory.
         memory.store(0)?;
         let (words, mut inbox) = mpsc::channel(STORE_ITEMS);
         let work = tokio::task::spawn_blocking(move || {
@@ -91,39 +92,39 @@ impl Storing {
         Ok(Storing { words, work, _share: share, _arriving: arriving })
     }
 
-    /// Gives the thread something to do. Returns false if the thread has failed; [`Storing::end`] says why.
+    /// Queues a command. Returns `false` if the thread has failed; [`Storing::end`] then returns the error.
     pub(super) async fn put(&self, word: Word) -> bool {
         self.words.send(word).await.is_ok()
     }
 
-    /// Waits until everything before this is stored. Returns false if the thread has failed.
+    /// Waits until all queued commands have been applied. Returns `false` if the thread has failed.
     pub(super) async fn settle(&self) -> bool {
         let (done, settled) = oneshot::channel();
         self.put(Word::Settle(done)).await && settled.await.is_ok()
     }
 
-    /// Ends the thread. Returns the stores by the numbers of their containers, or why the thread has failed.
+    /// Stops the thread. Returns the page stores by container index, or the thread's error.
     pub(super) async fn end(self) -> Result<BTreeMap<u32, Store>> {
-        // If the thread has ended already, its result says why.
+        // If the thread has already exited, its result has the cause.
         let _ = self.words.send(Word::Last).await;
-        self.work.await.context("a worker panicked")?.context("store the memory")
+        self.work.await.context("worker thread panicked")?.context("failed to store memory pages")
     }
 }
 
-/// The memory of a task: a store for each container.
+/// A task's page stores, one per container.
 struct Memory {
     stores: BTreeMap<u32, Store>,
     dir: PathBuf,
     containers: u64,
-    /// How many bytes each store may keep in this node's memory.
+    /// Maximum bytes that each store may keep in RAM.
     store_bytes: u64,
 }
 
 impl Memory {
-    /// The store of a process's container, and the process's pid in that container.
+    /// Returns the page store of a process's container, and the process's PID within that container.
     fn store(&mut self, process: u32) -> Result<(&mut Store, u32)> {
         let (container, pid) = container_and_pid(process);
-        ensure!(u64::from(container) < self.containers, "the task has no container with process {process}");
+        ensure!(u64::from(container) < self.containers, "process {process} belongs to no container of the task");
         let store = match self.stores.entry(container) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(Store::create(&self.dir, self.store_bytes)?),
@@ -149,7 +150,7 @@ fn perform(memory: &mut Memory, word: Word) -> Result<()> {
             let (store, pid) = memory.store(message.process)?;
             store.set_carried(pid, ranges(&message.runs)?)?;
         }
-        // If nobody waits any more, nobody needs the answer.
+        // The send fails only if the caller has stopped waiting.
         Word::Settle(done) => drop(done.send(())),
         Word::Last => {}
     }
@@ -166,12 +167,12 @@ fn write(memory: &mut Memory, pages: Pages) -> Result<()> {
     Ok(())
 }
 
-/// An error if a source sends much more than it has announced. It could fill this node's disk.
+/// Fails if the source has sent far more memory than it declared, which could fill this node's disk.
 fn check<'a>(stores: impl IntoIterator<Item = &'a Store>, needs_bytes: u64) -> Result<()> {
     let (bytes, most) = (stores.into_iter().map(Store::bytes).sum::<u64>(), most_bytes(needs_bytes));
     ensure!(
         bytes <= most,
-        "the source sends more than {most} bytes of memory, after it had said that the task has {needs_bytes}"
+        "the source exceeded the limit of {most} bytes of memory for a task that declared {needs_bytes} bytes"
     );
     Ok(())
 }
@@ -189,6 +190,6 @@ mod tests {
         check([&store], page).unwrap();
         store.write(1, 1 << 40, &[1; 4096]).unwrap();
         let refused = check([&store], page).unwrap_err().to_string();
-        assert!(refused.contains("the source sends more than 1073758208 bytes"), "{refused}");
+        assert!(refused.contains("the source exceeded the limit of 1073758208 bytes"), "{refused}");
     }
 }

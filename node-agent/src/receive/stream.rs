@@ -1,4 +1,4 @@
-//! Takes in the messages of a move, whether a source sends them or a checkpoint's file has them.
+//! Processes a migration stream, whether it comes from a source node or from a checkpoint file.
 
 use super::inbox::{Inbox, Received};
 use super::restore::Ready;
@@ -14,20 +14,21 @@ use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// The source has failed, and has given this reason.
+/// A failure that the migration source reported, with its reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct SourceFailed(String);
 
-/// The answers to the source.
+/// Channel for responses to the migration source.
 pub(crate) type Answer = mpsc::Sender<Result<MigrateResponse, Status>>;
 
-/// Answers the source. If the source is gone, nothing happens: the log decides.
+/// Sends a response to the source. A disconnected source is ignored, because the Raft log decides the
+/// migration's outcome.
 pub(crate) async fn say(answer: &Answer, message: migrate_response::Message) {
     let _ = answer.send(Ok(MigrateResponse { message: Some(message) })).await;
 }
 
-/// Takes in all messages until the last one. Everything is put where the restore will look for it.
+/// Receives all messages up to `End`, and writes their data where the restore expects it.
 pub(crate) async fn receive_all(
     mut inbox: Inbox,
     ready: &mut Ready,
@@ -37,12 +38,12 @@ pub(crate) async fn receive_all(
 ) -> Result<Received> {
     let mut between_rounds = true;
     loop {
-        let request = requests.next().await.context("the source's stream ended too early")?;
+        let request = requests.next().await.context("the source's stream ended unexpectedly")?;
         let request =
-            request.map_err(|status| anyhow!("the source's stream broke: {}", of_agent(&status)))?;
+            request.map_err(|status| anyhow!("the source's stream failed: {}", of_agent(&status)))?;
         inbox.count(&request);
         if std::mem::take(&mut between_rounds) {
-            // The stopwatch begins anew with each round, so that in the end it shows only what arrives during the
+            // Reset the timer for each round, so that the final timings cover only the data sent during the
             // freeze.
             *clock = Clock::begin(Side::Target);
         }
@@ -74,8 +75,8 @@ pub(crate) async fn receive_all(
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,
             Some(Message::Failure(failure)) => bail!(SourceFailed(failure)),
-            Some(Message::Start(_)) => bail!("the source began twice"),
-            None => bail!("the source sends something that this version of the agent doesn't know"),
+            Some(Message::Start(_)) => bail!("the source sent a duplicate start message"),
+            None => bail!("the source sent a message that this agent version does not support"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Writes the trees of files that a task takes along, round by round.
+//! Writes a migrating task's file trees and volumes on the target, round by round.
 
 use super::budget::most_bytes;
 use crate::failpoint;
@@ -23,34 +23,32 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
 
-/// How many user ids a container has. It has as many group ids.
+/// Number of UIDs, and of GIDs, in a container's ID range.
 const IDS: u32 = 65_536;
-/// The longest note that a source may send, in bytes. It has some 130 for each of a task's connections with the outside, of which there may be
-/// 32,768.
+/// Maximum size of the task metadata, in bytes. Each external connection takes about 130 bytes, and a task
+/// can have 32,768 of them.
 const NOTE_BYTES_MAX: u64 = 8 << 20;
-/// The longest list of checksums, in bytes. It takes about 100 for each file, and 30 for each MiB.
+/// Maximum size of the checksum list, in bytes. It takes about 100 bytes per file plus 30 per MiB of data.
 const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
 
-/// What has come of one round of an archive.
+/// The result of unpacking one round of an archive.
 pub(crate) enum Taken {
-    /// The note was read.
     Note(Note),
-    /// The source's checksums were read.
     Checksums(TreeChecksums),
-    /// Files were written. They are kept for the next round.
+    /// Files were written. The destination is kept for the next round.
     Files(Files),
 }
 
-/// What an archive is written to, round after round.
+/// The destination that successive rounds of an archive are written to.
 #[derive(Debug)]
 pub(crate) enum Files {
-    /// A directory.
+    /// A directory tree.
     Tree(Tree),
-    /// A volume, by its blocks.
+    /// A volume image, written block by block.
     Blocks(container_volume::Target),
 }
 
-/// Writes one round of an archive. It is the first round if `tree` is empty.
+/// Unpacks one round of an archive. `files` is `None` in the first round.
 pub(crate) fn take(
     machine: &Machine,
     coming: &Coming,
@@ -60,17 +58,17 @@ pub(crate) fn take(
 ) -> Result<Taken> {
     let (companion, archive) = archive.split();
     let id = members(machine, &coming.id)?.into_iter().find(|member| member.companion() == companion);
-    let (id, who) = (&id.context("the task has no such container")?, coming.who);
+    let (id, who) = (&id.context("the archive refers to an unknown container")?, coming.who);
     if *archive == Archive::Note {
         let mut note = Vec::new();
         reader.take(NOTE_BYTES_MAX).read_to_end(&mut note)?;
-        return Ok(Taken::Note(serde_json::from_slice(&note).context("understand the source's note")?));
+        return Ok(Taken::Note(serde_json::from_slice(&note).context("failed to parse the task metadata from the source")?));
     }
     if *archive == Archive::Checksums {
         let is_wanted = coming.verify.is_none_or(|verify| verify == Verification::Contents);
-        anyhow::ensure!(is_wanted, "the source sends checksums that nobody has asked for");
+        anyhow::ensure!(is_wanted, "the source sent checksums that were not requested");
         let list = serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
-        return Ok(Taken::Checksums(list.context("parse the source's checksums")?));
+        return Ok(Taken::Checksums(list.context("failed to parse the source's checksums")?));
     }
     Handle::current().block_on(failpoint::reach(&machine.config.name, "target-unpacking"))?;
     let mut files = match files {
@@ -85,7 +83,7 @@ pub(crate) fn take(
     match archive {
         Archive::Checkpoint => {
             let ids = machine.root_id(who.ip)?;
-            // This must come first, because it makes sure that there are only regular files.
+            // This must come first, because it checks that the directory contains only regular files.
             give(&dump_dir(machine, id), ids)?;
             use_ids(&dump_dir(machine, id), ids)?;
         }
@@ -102,7 +100,7 @@ pub(crate) fn take(
     Ok(Taken::Files(files))
 }
 
-/// Begins to write an archive.
+/// Opens the destination for the first round of an archive.
 fn open(machine: &Machine, coming: &Coming, id: &Member, archive: &Archive) -> Result<Files> {
     let Archive::Blocks(name) = archive else {
         let root = root(machine, id, archive)?;
@@ -114,17 +112,17 @@ fn open(machine: &Machine, coming: &Coming, id: &Member, archive: &Archive) -> R
     Ok(Files::Blocks(container_volume::Target::open(&home.arriving(), size_bytes)?))
 }
 
-/// What an archive may have.
+/// Returns the file types and owners that an archive may contain.
 fn allowed(machine: &Machine, who: Who, id: &Member, archive: &Archive) -> Result<Allowed> {
     let on_source = (who.had_ids.map_or_else(|| machine.root_id(who.ip), Ok)?, IDS);
     let (purpose, owners) = match archive {
         Archive::Files => {
-            let map = machine.runtime.id_map(&runtime_id(id)).context("the container isn't prepared")?;
+            let map = machine.runtime.id_map(&runtime_id(id)).context("the container is not prepared")?;
             let mapped = map.extents().into_iter().map(|[first, _, count]| (first, count));
             (Purpose::Layer, mapped.chain([(0, IDS)]).collect())
         }
         Archive::Tmpfs(_) => (Purpose::Data, vec![on_source]),
-        // A volume outlives images, and keeps the files of their users. Its mount translates all ids.
+        // A volume outlives images and may hold files owned by any of their users. Its mount maps all IDs.
         Archive::Blocks(_) => (Purpose::Data, vec![(0, u32::MAX)]),
         Archive::Note
         | Archive::Checksums
@@ -137,7 +135,7 @@ fn allowed(machine: &Machine, who: Who, id: &Member, archive: &Archive) -> Resul
     Ok(Allowed { purpose, owners: owners.into_iter().map(range).collect() })
 }
 
-/// A volume that arrives here, and its size. An error if the task has none of that name.
+/// Returns the location and size of an incoming volume. Fails if the task has no volume with this name.
 fn volume(machine: &Machine, coming: &Coming, name: &str) -> Result<(Home, u64)> {
     let unknown = || format!("the task has no volume {name}");
     let assigned = coming.volumes.iter().find(|volume| volume.name == name).with_context(unknown)?;
@@ -145,8 +143,8 @@ fn volume(machine: &Machine, coming: &Coming, name: &str) -> Result<(Home, u64)>
     Ok((home, assigned.size_bytes))
 }
 
-/// The most bytes that one tree may take. What the source has said about the task is a guess, and the task may grow.
-/// But a source that sends without end must not fill this node's disk.
+/// Returns the size limit for one file tree. The limit is generous, because the source's declared size is an
+/// estimate and the task may grow, but it keeps a misbehaving source from filling this node's disk.
 fn most(machine: &Machine, needs: &Needs, archive: &Archive) -> Result<u64> {
     Ok(match archive {
         Archive::Note => NOTE_BYTES_MAX,
@@ -159,38 +157,39 @@ fn most(machine: &Machine, needs: &Needs, archive: &Archive) -> Result<u64> {
     })
 }
 
-/// A task that is arriving.
+/// A task that this node is receiving.
 #[derive(Debug, Clone)]
 pub(crate) struct Coming {
-    /// The instance that it becomes on this node.
+    /// The task's instance on this node.
     pub(crate) id: InstanceId,
-    /// Whose its files are, and were.
+    /// Determines the previous and new owners of the task's files.
     pub(crate) who: Who,
-    /// What the source has said that the task needs.
+    /// The task's requirements, as declared by the source.
     pub(crate) needs: Needs,
-    /// Its volumes, as they are called on this node.
+    /// The task's volumes, as assigned on this node.
     pub(crate) volumes: Vec<VolumeAssignment>,
-    /// The verification that the migration's parameters ask for. `None` for a checkpoint, which has checksums or not.
+    /// Verification mode from the migration parameters. `None` for a checkpoint, where checksums are
+    /// optional.
     pub(crate) verify: Option<Verification>,
 }
 
-/// The owner of the files.
+/// The UID and GID ranges that own an incoming task's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Who {
-    /// The address of the task on this node. The ids of its users follow from it.
+    /// The task's address on this node, from which its ID range is derived.
     pub(crate) ip: Ipv4Addr,
-    /// Set if the files come from a checkpoint: the first id that they had there. It may have been that of another
-    /// task, or of another cluster.
+    /// For a checkpoint: the start of the ID range that owned the files, which may be that of another task or
+    /// cluster.
     pub(crate) had_ids: Option<u32>,
 }
 
-/// Gives all files of one range of ids to another range. This isn't recursive, because a container can nest
-/// directories deeper than the stack allows.
+/// Changes the owners of all files from one ID range to another. Iterative, because a container can nest
+/// directories deeply enough to overflow the stack.
 fn shift(dir: &Path, from: u32, to: u32) -> Result<()> {
     let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {
         if shift_one(&path, from, to)?.is_dir() {
-            for entry in std::fs::read_dir(&path).with_context(|| format!("list {}", path.display()))? {
+            for entry in std::fs::read_dir(&path).with_context(|| format!("failed to list {}", path.display()))? {
                 pending.push(entry?.path());
             }
         }
@@ -203,8 +202,8 @@ fn shift_one(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     let meta = path.symlink_metadata().with_context(|| path.display().to_string())?;
     let (user, group) = (moved(meta.uid()), moved(meta.gid()));
     if user.is_some() || group.is_some() {
-        lchown(path, user, group).with_context(|| format!("change the owner of {}", path.display()))?;
-        // The change of the owner has taken the set-user-id and set-group-id bits away.
+        lchown(path, user, group).with_context(|| format!("failed to change the owner of {}", path.display()))?;
+        // chown clears the setuid and setgid bits.
         if !meta.is_symlink() && meta.mode() & 0o6000 != 0 {
             set_permissions(path, meta.permissions())?;
         }
@@ -212,23 +211,23 @@ fn shift_one(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     Ok(meta)
 }
 
-/// The empty directory into which an archive is written. The restore looks for it there.
+/// Returns the empty directory to unpack an archive into, which is where the restore expects the files.
 fn root(machine: &Machine, id: &Member, archive: &Archive) -> Result<PathBuf> {
     let dir = match archive {
         Archive::Note | Archive::Checksums | Archive::Checkpoint => dump_dir(machine, id),
         Archive::Files => upper_dir(machine, id),
-        // The shim opens its log only when everything has arrived.
+        // The shim opens its log only after the transfer completes.
         Archive::Log => log_dir(machine, id),
         Archive::PreviousLog => previous_log_dir(machine, id),
-        Archive::Blocks(name) | Archive::Of(name, _) => bail!("the {name} is no directory"),
+        Archive::Blocks(name) | Archive::Of(name, _) => bail!("archive {name} is not a directory"),
         Archive::Tmpfs(path) => {
             let (_, state) = live(machine, id)?;
             let external = state.externals.iter().find(|external| external.path == *path);
             let staged = external
                 .filter(|external| external.backing == Backing::Tmpfs)
                 .and_then(|external| external.staged.as_ref());
-            let staged = staged.with_context(|| format!("there is no tmpfs at {} here", path.display()))?;
-            // The shim has mounted an empty tmpfs there.
+            let staged = staged.with_context(|| format!("the container has no tmpfs at {} on this node", path.display()))?;
+            // The shim has mounted an empty tmpfs at the staging path.
             return Ok(below(&format!("/proc/{}/root", state.shim.pid), staged));
         }
     };
@@ -236,13 +235,13 @@ fn root(machine: &Machine, id: &Member, archive: &Archive) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// An absolute path as another process sees it.
+/// Resolves an absolute path relative to another process's root directory.
 fn below(root: &str, path: &Path) -> PathBuf {
     Path::new(root).join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// Lets only those read CRIU's images who need to: the node's root without capabilities, and the container's root.
-/// CRIU's child is first the one and then the other.
+/// Makes the CRIU images readable only by host root (without capabilities) and the container's root. CRIU's
+/// child process runs first as the former and then as the latter.
 fn give(dir: &Path, group: u32) -> Result<()> {
     ensure_plain(dir)?;
     for entry in std::fs::read_dir(dir)? {
@@ -251,12 +250,13 @@ fn give(dir: &Path, group: u32) -> Result<()> {
     share(dir, group, 0o750)
 }
 
-/// An error if there is anything but regular files. Whoever opens these files on the node would follow a link.
+/// Fails if a directory contains anything but regular files, because processes on the host would follow a
+/// symlink.
 fn ensure_plain(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        ensure!(entry.file_type()?.is_file(), "there is {name:?}, which is not a regular file");
+        ensure!(entry.file_type()?.is_file(), "{name:?} is not a regular file");
     }
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! The values of this node's containers, on a tmpfs that only the node's root can enter.
+//! Stores containers' secret and config values on a tmpfs that only the node's root user can access.
 //!
 //! ```text
-//! INSTANCE/CONTAINER/N                entry N of `files`, if it is one key; the container sees it read-only
-//! directories/INSTANCE/CONTAINER/N    entry N of `files`, if it is all keys
-//! INSTANCE/CONTAINER/env              the variables, which the shim reads
-//! INSTANCE/CONTAINER/cache/PIN        what a scheduler has sent for a source; written last
+//! INSTANCE/CONTAINER/N                entry N of `files`, if it selects one key; mounted read-only
+//! directories/INSTANCE/CONTAINER/N    entry N of `files`, if it selects all keys
+//! INSTANCE/CONTAINER/env              environment variables, read by the shim
+//! INSTANCE/CONTAINER/cache/PIN        the scheduler's response for a source; written last
 //! ```
 //!
-//! `directories` is a second tmpfs. CRIU can't save an inotify watch of a mounted file if the container has a directory of the
-//! same tmpfs, too.
+//! `directories` is a second tmpfs, because CRIU can't dump an inotify watch on a bind-mounted file if the
+//! container also mounts a directory from the same tmpfs.
 
 use super::Fetched;
 use crate::machine::{is_mount_point, private_dir};
@@ -28,14 +28,14 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The values of each source, in the clear.
+/// The plaintext values of each secret or config source.
 pub(super) type Contents = BTreeMap<Source, SecretContent>;
 
-/// What a container's bundle gets of its secrets.
+/// The mounts and environment file through which a container receives its secrets.
 #[derive(Debug, Default)]
 pub(crate) struct Provided {
     pub(crate) mounts: Vec<Mount>,
-    /// The file with the variables, if there are any.
+    /// The file with the secret environment variables, if there are any.
     pub(crate) env: Option<PathBuf>,
 }
 
@@ -59,19 +59,21 @@ impl Store {
         SecretContent::decode(fs::read(cache_file(&self.dir(id, container), source)).ok()?.as_slice()).ok()
     }
 
-    /// Whether a container has values here, but not those that it is pinned to.
+    /// Whether a container's stored values differ from the versions that it is pinned to. False if nothing is
+    /// stored.
     pub(super) fn is_outdated(&self, id: &InstanceId, container: &Container) -> bool {
         let dir = self.dir(id, container);
         dir.exists() && container.sources().any(|source| !cache_file(&dir, source).exists())
     }
 
-    /// Writes everything of a container. Files that have the right content aren't touched.
+    /// Writes a container's secret files, environment file and cache. Secret files with unchanged content are
+    /// left untouched.
     pub(super) fn write(&self, fetched: &Fetched) -> Result<Provided> {
         let Fetched { instance, container, root_id, contents } = fetched;
         ensure_tmpfs(&self.root)?;
         ensure_tmpfs(&self.directories)?;
         let dir = self.dir(instance, container);
-        // If this is interrupted, the empty cache says that the files must be written again.
+        // Clear the cache first, so that an interrupted write leaves the container marked as outdated.
         remove_tree(&dir.join("cache"))?;
         private_dir(&dir.join("cache"))?;
         let mut mounts = Vec::new();
@@ -79,8 +81,8 @@ impl Store {
             let tmpfs = if file.source.key.is_some() { &self.root } else { &self.directories };
             let path = tmpfs.join(format!("{instance}/{}/{number}", container.name));
             let writer = Writer { file, content: &contents[&file.source], root_id: *root_id };
-            writer.write(&path).with_context(|| format!("write {}", file.path))?;
-            // The runtime follows no symbolic link, and `run_dir` may have one.
+            writer.write(&path).with_context(|| format!("failed to write {}", file.path))?;
+            // The runtime doesn't follow symlinks, and `run_dir` may contain one.
             mounts.push(bind_shared(&path.canonicalize()?, file.path.as_ref(), true));
         }
         let variables = variables(container, contents)?;
@@ -101,7 +103,8 @@ impl Store {
     }
 }
 
-/// `run_dir` itself may be on a disk, or forbid programs. Linux knows `noswap` since 6.4.
+/// Mounts a dedicated tmpfs at `dir`, because `run_dir` may be on disk or mounted `noexec`. The `noswap`
+/// option needs Linux 6.4.
 fn ensure_tmpfs(dir: &Path) -> Result<()> {
     private_dir(dir)?;
     if is_mount_point(dir)? {
@@ -109,22 +112,23 @@ fn ensure_tmpfs(dir: &Path) -> Result<()> {
     }
     let with = |options| mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options);
     let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
-    mounted.with_context(|| format!("mount a tmpfs at {}", dir.display()))
+    mounted.with_context(|| format!("failed to mount a tmpfs at {}", dir.display()))
 }
 
-/// A pin covers the secret's name, its keys and their values, so it is enough to name the content.
+/// The cache path for a source. Its pin covers the secret's name, keys and values, so it identifies the
+/// content.
 fn cache_file(dir: &Path, source: &Source) -> PathBuf {
     dir.join("cache").join(format!("{:016x}", source.pin.unwrap_or_default()))
 }
 
-/// The content of [`container_runtime::Bundle::secret_env`].
+/// Encodes a container's secret environment variables for [`container_runtime::Bundle::secret_env`].
 fn variables(container: &Container, contents: &Contents) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for variable in &container.env {
         for value in variable.source.iter().flat_map(|source| contents[source].entries.values()) {
             ensure!(
                 fits_variable(value),
-                "the value of {} is too long for a variable, or isn't text",
+                "the value of environment variable {} is too long or is not text",
                 variable.name
             );
             bytes.extend([variable.name.as_bytes(), b"=", value, b"\0"].concat());
@@ -133,7 +137,7 @@ fn variables(container: &Container, contents: &Contents) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes one entry of `files`.
+/// Writes one entry of a container's `files` list to the tmpfs.
 struct Writer<'a> {
     file: &'a File,
     content: &'a SecretContent,
@@ -144,11 +148,12 @@ impl Writer<'_> {
     fn write(&self, path: &Path) -> io::Result<()> {
         let Some(key) = &self.file.source.key else { return self.write_directory(path) };
         let value = self.content.entries.get(key).ok_or(io::ErrorKind::NotFound)?;
-        // A mount stays with its inode, so a single file can only be overwritten.
+        // A bind mount is tied to its inode, so a single file must be overwritten in place.
         if has(path, value) { Ok(()) } else { self.overwrite(path, value) }
     }
 
-    /// Each file is replaced as a whole: a reader gets the old content or the new.
+    /// Writes one file per key. Each is replaced atomically, so a reader sees either the old or the new
+    /// content.
     fn write_directory(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
         self.own(dir, 0o755)?;

@@ -1,13 +1,14 @@
-//! Keeps books on each process's memory: what the target has of it, and what it still needs.
+//! Page accounting: tracks which pages of each process the target has, and which it still needs.
 //!
-//! A page can be sent, and then be unmapped, given back to the machine, or filled with zeros. The target must drop
-//! such a page, or it would restore what the task had thrown away. This module only decides; [`super::memory`] does
-//! the sending.
+//! After a page is sent, it may be unmapped, released to the kernel or zeroed. The target must drop such a
+//! page, or it would restore data that the task has discarded. This module does no I/O; [`super::memory`]
+//! does the sending.
 
 use container_checkpoint::Ranges;
 use std::collections::BTreeMap;
 
-/// The books of all processes of a task, by their numbers within the container.
+/// Page accounting for all processes of a task, keyed by process number (container index and PID within the
+/// container).
 #[derive(Debug, Default)]
 pub(super) struct Books {
     processes: BTreeMap<u32, Process>,
@@ -15,46 +16,46 @@ pub(super) struct Books {
 
 #[derive(Debug, Default)]
 struct Process {
-    /// The process's number on this machine.
+    /// Host PID.
     pid: i32,
-    /// The pages that the target has.
+    /// Pages that the target has.
     there: Ranges,
-    /// The pages that have changed, and were not sent since.
+    /// Dirty pages that have not been sent yet.
     pending: Ranges,
-    /// The mappings whose pages are sent here, so that CRIU must leave them out.
+    /// Mappings whose pages the agent transfers itself, and which CRIU must therefore skip.
     carried: Ranges,
-    /// How many bytes these mappings have in memory.
+    /// Resident bytes in the `carried` mappings.
     present_bytes: u64,
 }
 
-/// What a scan has found out about one process.
+/// The result of a memory scan for one process.
 #[derive(Debug)]
 pub(super) struct Seen<'a> {
-    /// The process's number within the container.
+    /// Process number: container index and PID within the container.
     pub(super) process: u32,
-    /// The process's number on this machine.
+    /// Host PID.
     pub(super) pid: i32,
-    /// Whether this is another process, or another program, than at the last scan.
+    /// Whether the process is new, or has called `exec`, since the last scan.
     pub(super) fresh: bool,
-    /// All pages that the process has.
+    /// All pages present in the process.
     pub(super) present: &'a Ranges,
-    /// The pages that have changed since the last scan.
+    /// Pages dirtied since the last scan.
     pub(super) written: &'a Ranges,
-    /// The mappings that these pages are in.
+    /// The mappings that contain the scanned pages.
     pub(super) carried: &'a Ranges,
 }
 
-/// Something that the target must be told.
+/// An instruction to the target to discard pages that it has received.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Word {
-    /// Forget a process: it has ended, or has become another.
+    /// Discard all pages of a process, which has exited or been replaced.
     Forget(u32),
-    /// Drop some pages of a process.
+    /// Discard the given pages of a process.
     Drop(u32, Ranges),
 }
 
 impl Books {
-    /// Enters a scan of all processes. Returns what the target must be told.
+    /// Records a scan of all processes. Returns the invalidations to send to the target.
     pub(super) fn scanned(&mut self, scan: &[Seen<'_>]) -> Vec<Word> {
         let mut words = Vec::new();
         let is_there = |process: &u32| scan.iter().any(|seen| seen.process == *process && !seen.fresh);
@@ -74,13 +75,14 @@ impl Books {
         words
     }
 
-    /// What is to be sent: for each process its number in the container, its number on this machine, and the pages.
+    /// Returns the pages to send, as (process number, host PID, pages) for each process.
     pub(super) fn pending(&self) -> Vec<(u32, i32, Ranges)> {
         let pending = self.processes.iter().filter(|(_, book)| !book.pending.is_empty());
         pending.map(|(process, book)| (*process, book.pid, book.pending.clone())).collect()
     }
 
-    /// Leaves everything that is pending to the target, which will fetch it. From now on it counts as sent.
+    /// Defers all pending pages to post-copy and returns them. They count as present on the target from now
+    /// on.
     pub(super) fn leave(&mut self) -> Vec<(u32, Ranges)> {
         for book in self.processes.values_mut() {
             book.there = book.there.union(&book.pending);
@@ -88,18 +90,18 @@ impl Books {
         self.pending().into_iter().map(|(process, _, pages)| (process, pages)).collect()
     }
 
-    /// How many bytes are to be sent.
+    /// Returns the total size of the dirty pages that have not been sent yet.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.processes.values().map(|book| book.pending.bytes()).sum()
     }
 
-    /// How many bytes of memory the task has in the mappings that are sent here.
+    /// Returns the task's resident bytes in the mappings that the agent transfers.
     pub(super) fn present_bytes(&self) -> u64 {
         self.processes.values().map(|book| book.present_bytes).sum()
     }
 
-    /// Enters that the pages `tried` were read, and that those with content were `sent`. Returns what the target must
-    /// be told.
+    /// Records that the pages in `tried` were read and that the non-zero ones were `sent`. Returns the
+    /// invalidation for pages that have become zero.
     pub(super) fn sent(&mut self, process: u32, tried: &Ranges, sent: &Ranges) -> Option<Word> {
         let book = self.processes.get_mut(&process)?;
         book.pending = book.pending.subtract(tried);
@@ -107,7 +109,7 @@ impl Books {
         book.drop(process, |there| there.intersect(&tried.subtract(sent)))
     }
 
-    /// For each process that has any: the mappings that CRIU must leave out.
+    /// Returns the mappings that CRIU must skip, for each process that has any.
     pub(super) fn carried(&self) -> impl Iterator<Item = (u32, &Ranges)> {
         let carried = self.processes.iter().filter(|(_, book)| !book.carried.is_empty());
         carried.map(|(process, book)| (*process, &book.carried))
@@ -128,7 +130,7 @@ mod tests {
     use container_checkpoint::{PAGE_BYTES, Span};
     use proptest::prelude::*;
 
-    /// A process's memory: page -> content; zero is a page without content.
+    /// A process's memory, as page number to content. Content 0 is a zero page.
     type Memory = BTreeMap<u64, u8>;
 
     fn pages(memory: impl Iterator<Item = u64>) -> Ranges {
@@ -139,7 +141,7 @@ mod tests {
         ranges.iter().flat_map(|span| span.start / PAGE_BYTES..span.end / PAGE_BYTES).collect()
     }
 
-    /// A task, a target, and the books between them.
+    /// A simulated task and target, and the page accounting between them.
     #[derive(Default)]
     struct World {
         task: BTreeMap<u32, (i32, Memory)>,
@@ -255,7 +257,7 @@ mod tests {
         fn after_the_last_round_the_target_has_what_the_task_has(deeds in deeds()) {
             let mut world = World::default();
             deeds.into_iter().for_each(|deed| world.does(deed));
-            // Frozen: a last scan, and everything that is pending.
+            // The task is frozen: scan one last time and send all pending pages.
             world.scan();
             (1..4).for_each(|process| world.send(process));
             prop_assert_eq!(world.books.pending_bytes(), 0);

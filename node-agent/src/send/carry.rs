@@ -1,4 +1,5 @@
-//! Sends what can be sent only after the dump, and waits until everything has arrived.
+//! The stop-and-copy phase: sends the data that is available only after the CRIU dump, and waits for the
+//! target's acknowledgment.
 
 use super::Source;
 use super::freeze::Dumped;
@@ -22,7 +23,8 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-/// Sends CRIU's images and the rest, and waits until the target says that it has everything.
+/// Sends the CRIU images and the remaining state, and waits until the target confirms that it has received
+/// everything.
 pub(super) async fn carry(
     source: &Source,
     subject: &Subject,
@@ -33,11 +35,11 @@ pub(super) async fn carry(
     let id = &subject.member.instance;
     let flows = outside(source, id);
     let SentTrees { mut trees, mut volumes, began_us: files_us, took: files } =
-        (&mut dumped.trees).await.context("a worker panicked")??;
+        (&mut dumped.trees).await.context("worker thread panicked")??;
     let memory_bytes =
-        (&mut dumped.memory).await.context("a worker panicked")?.context("send the rest of its memory")?;
+        (&mut dumped.memory).await.context("worker thread panicked")?.context("failed to send the remaining memory")?;
     source.frozen.waited(id, began.elapsed());
-    let flows = flows.await.context("a worker panicked")??;
+    let flows = flows.await.context("worker thread panicked")??;
     let companions = companions(source, subject)?;
     let note = Note { frozen_us: dumped.frozen_us, health: recall(&source.machine, id), flows, companions };
     let dumps: Vec<_> = subject
@@ -58,7 +60,7 @@ pub(super) async fn carry(
                 is_renamed |= has_new_names(&dump)?;
             }
             if is_renamed {
-                // Some open files had no name any more, and CRIU has given them one. So the trees have changed.
+                // CRIU created links to open but deleted files, so the file trees have changed.
                 drop(volumes.take());
                 trees.send_frozen()?;
             }
@@ -73,7 +75,7 @@ pub(super) async fn carry(
             Ok(frozen)
         })
         .await?;
-    // The log decides when they may be written to again. If it has done so already, they may.
+    // Keep the volumes frozen until the migration commits or aborts. If it already has, they are thawed here.
     source.frozen.edit(id, |container| container.volumes = frozen);
     stream.received().await?;
     let mut steps = dump_steps(&dumped);
@@ -89,7 +91,7 @@ pub(super) async fn carry(
     })
 }
 
-/// What the target must know of the containers beside the main one.
+/// Collects the health and exit state of the secondary containers for the target.
 fn companions(source: &Source, subject: &Subject) -> Result<BTreeMap<String, CompanionNote>> {
     let machine = &source.machine;
     let note = |member: &Member| {
@@ -101,7 +103,7 @@ fn companions(source: &Source, subject: &Subject) -> Result<BTreeMap<String, Com
     Ok(members(machine, &subject.member.instance)?.iter().skip(1).map(note).collect())
 }
 
-/// The frozen task's connections to and from the outside. They are looked for while the rest is sent.
+/// Lists the frozen task's external connections in the background, while the remaining state is sent.
 fn outside(source: &Source, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
     let (machine, task) = (source.machine.clone(), source.node.task(id));
     tokio::task::spawn_blocking(move || Ok(machine.network()?.flows(task?.ip)?))

@@ -1,9 +1,9 @@
-//! Freezes a container and has CRIU dump it, on a thread of its own.
+//! Freezes a container and dumps it with CRIU, on a dedicated thread.
 //!
 //! ```text
-//! CRIU starts --> [ frozen: packets held | what has changed? ] --> CRIU dumps         --> held --> (the log decides)
-//!     runs             both at once, stopped from here on         last pages and files
-//!                                                                 are sent meanwhile
+//! CRIU starts --> [ frozen: buffer packets | scan dirty pages ] --> CRIU dumps          --> held --> commit or abort
+//! (task runs)               (concurrently)                          (last pages and files
+//!                                                                   are sent meanwhile)
 //! ```
 
 use super::Source;
@@ -35,90 +35,92 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// After this time the leader is told of a freeze that still goes on, so that its deadline for frozen tasks counts. A
-/// shorter freeze is told when the dump is complete, because telling takes time.
+/// A freeze that lasts this long is reported to the leader, which starts its deadline for frozen tasks. A
+/// shorter freeze is reported only after the dump, because reporting takes time.
 const TOLD_AFTER: Duration = Duration::from_millis(500);
-/// How often the log says that CRIU still holds a container of which nobody wants a dump any more.
+/// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const REMINDER_PERIOD: Duration = Duration::from_secs(10);
 
-/// What the dump's thread says when the dump is complete.
+/// The result that the dump thread sends once the dump is complete.
 pub(super) struct Dumped {
     pub(super) phases: Phases,
     /// When the container was frozen, in Unix µs.
     pub(super) frozen_us: u64,
-    /// That moment by the clock that never jumps.
+    /// When the container was frozen, on the monotonic clock.
     frozen_at: Instant,
-    /// The size of CRIU's images in bytes.
+    /// Total size of the CRIU images.
     pub(super) image_bytes: u64,
-    /// Comes when the rest of the memory has been sent: how many bytes of memory the container has beside those images.
+    /// Resolves once the remaining memory is sent, with the size of the memory that is not in the CRIU
+    /// images.
     pub(super) memory: oneshot::Receiver<Result<u64>>,
-    /// How many bytes had been sent before the freeze.
+    /// Bytes sent before the freeze.
     pub(super) sent_before: u64,
-    /// The thread that sends the files meanwhile.
+    /// The thread that sends the files during the dump.
     pub(super) trees: JoinHandle<Result<SentTrees>>,
     packets: Option<Incoming>,
 }
 
-/// How to go about one attempt to freeze a container.
+/// Options for one attempt to freeze a container.
 #[derive(Debug, Clone)]
 pub(super) struct Attempt {
-    /// The task's address.
     pub(super) ip: Ipv4Addr,
-    /// How long before the freeze new packets are kept back, so that the container has accepted all connections by
-    /// then.
+    /// How long before the freeze to start buffering incoming packets, so that the container can accept all
+    /// pending connections.
     pub(super) settle: Duration,
-    /// Whether a datagram that the container hasn't read is a reason to try again.
+    /// Whether an unread UDP datagram causes a retry.
     pub(super) strict: bool,
-    /// Whether connections that the task has closed must have sent all their data. CRIU doesn't see them.
+    /// Whether sockets that the task has closed must have sent all their data. CRIU doesn't see such sockets.
     pub(super) delivers: bool,
-    /// Cancelled when nobody wants the dump any more. CRIU is told that when it asks next.
+    /// Cancels the dump. CRIU is aborted at its next hook.
     pub(super) cancel: CancellationToken,
 }
 
-/// What is left to send when a container is frozen.
+/// The state that remains to be sent when a container is frozen.
 #[derive(Debug)]
 pub(super) struct Left {
-    /// The container's memory. `None` means that CRIU's images have all of it.
+    /// The container's memory, or `None` if the CRIU images contain all of it.
     pub(super) memory: Option<Memory>,
-    /// Set if a post-copy is allowed: if more than so many bytes of memory are left, the target fetches them when the
-    /// task runs there.
+    /// Set if post-copy is allowed. If more than this many bytes of memory remain, the target fetches them
+    /// after the task resumes.
     pub(super) most_bytes: Option<u64>,
     pub(super) trees: Trees,
 }
 
-/// How the dump's thread has ended.
+/// The result of the dump thread.
 pub(crate) struct Ended {
     pub(crate) result: Result<Outcome>,
     /// Whether the container was left frozen.
     frozen: bool,
-    /// Whether the freeze only came at a bad moment, and can be tried again.
+    /// Whether the failure was transient, so that the freeze can be retried.
     busy: bool,
     packets: Option<Incoming>,
     left: Option<Left>,
 }
 
-/// A frozen container, and what is kept for it.
+/// The resources held for a frozen container.
 pub(super) struct Frozen {
-    /// The packets that were sent to it since.
+    /// Packets buffered for the container since the freeze.
     pub(super) packets: Option<Incoming>,
-    /// The CRIU that still holds it, if there is one: how to tell it what becomes of the container, and its thread.
+    /// The CRIU process that still holds the container, if any: the channel for the final decision, and the
+    /// dump thread.
     pub(super) dump: Option<(oneshot::Sender<Fate>, JoinHandle<Ended>)>,
-    /// What the freeze has cost so far.
+    /// Timing of the freeze so far.
     pub(super) cost: Option<FreezeCost>,
-    /// Its volumes. Dropping them lets everybody write to them again: nothing of the container can run or end before that.
+    /// The container's frozen volumes. Dropping them thaws the filesystems; until then the container can
+    /// neither run nor exit.
     pub(super) volumes: Vec<container_volume::Frozen>,
 }
 
-/// What a freeze costs. The next estimate is made from it.
+/// Timing of a freeze, used to estimate the next freeze time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FreezeCost {
     pub(super) since: Instant,
-    /// How long everything else has waited for memory and files to be sent.
+    /// Time spent only waiting for memory and files to be sent.
     pub(super) waited: Duration,
 }
 
 impl Registry<Frozen> {
-    /// Notes how long everything else has waited for memory and files to be sent.
+    /// Adds to the time that a freeze has spent waiting for memory and files to be sent.
     pub(super) fn waited(&self, id: &InstanceId, waited: Duration) {
         if let Some(cost) = self.lock().get_mut(id).and_then(|frozen| frozen.cost.as_mut()) {
             cost.waited += waited;
@@ -132,15 +134,15 @@ impl std::fmt::Debug for Frozen {
     }
 }
 
-/// Why there is no dump, and how the container was left.
+/// Why a dump failed, and the state that the container was left in.
 pub(super) struct NotDumped {
     pub(super) cause: anyhow::Error,
     pub(super) frozen: bool,
-    /// Set if the freeze can be tried again: the packets that were kept, and what is left to send.
+    /// Set if the freeze can be retried: the buffered packets and the state that remains to be sent.
     pub(super) again: Option<(Option<Incoming>, Left)>,
 }
 
-/// A dump that is under way on a thread of its own.
+/// Handle to a dump that is running on a dedicated thread.
 pub(super) struct Dumping {
     froze: oneshot::Receiver<()>,
     cancel: CancellationToken,
@@ -176,13 +178,13 @@ impl Dumping {
         Ok(Dumping { froze, cancel, dumped, decide, thread })
     }
 
-    /// Waits until the dump is complete. A container that is frozen is registered in the source, so that it can be
-    /// killed or thawed.
+    /// Waits until the dump is complete. A frozen container is registered with the source, so that it can
+    /// later be killed or thawed.
     pub(super) async fn wait(mut self, source: &Source, id: &InstanceId) -> Result<Dumped, NotDumped> {
         let dumped = tokio::select! {
             biased;
             dumped = &mut self.dumped => dumped,
-            // This arm only tells others about the freeze. It never ends.
+            // This arm only reports on the freeze and never completes.
             never = tell_on(self.froze, &self.cancel, source, id) => match never {},
         };
         match dumped {
@@ -199,7 +201,7 @@ impl Dumping {
             }
             Err(_) => {
                 let ended = self.thread.await.ok();
-                // At once, because the next step may need the room.
+                // Delete the images now, because the next step may need the space.
                 forget_dump(&source.machine, id).await;
                 Err(failed(source, id, ended))
             }
@@ -207,8 +209,9 @@ impl Dumping {
     }
 }
 
-/// Tells the node task of a freeze that takes long. Once nobody wants the dump any more, it reminds the log of a CRIU
-/// that doesn't go on. CRIU isn't killed, because it holds the task. When it asks next, it is refused, and lets go.
+/// Reports a long freeze to the node's event loop. After cancellation, logs periodic warnings while CRIU is
+/// stuck. CRIU is never killed, because it holds the task; it is aborted at its next hook and then releases
+/// the task.
 async fn tell_on(
     froze: oneshot::Receiver<()>,
     cancel: &CancellationToken,
@@ -224,15 +227,15 @@ async fn tell_on(
     loop {
         sleep(REMINDER_PERIOD).await;
         let waited = began.elapsed().as_secs();
-        tracing::warn!(instance = %id, "CRIU still holds the container, though nobody wants the dump any more; it is refused when it asks next ({waited} s so far)");
+        tracing::warn!(instance = %id, "CRIU still holds the container {waited} s after the dump was canceled; CRIU will be aborted at its next hook");
     }
 }
 
 fn failed(source: &Source, id: &InstanceId, ended: Option<Ended>) -> NotDumped {
     let Some(Ended { result, frozen, busy, packets, left }) = ended else {
-        return NotDumped { cause: anyhow!("the dump's thread panicked"), frozen: true, again: None };
+        return NotDumped { cause: anyhow!("dump thread panicked"), frozen: true, again: None };
     };
-    let cause = result.err().unwrap_or_else(|| anyhow!("the dump ended too early"));
+    let cause = result.err().unwrap_or_else(|| anyhow!("the dump ended unexpectedly"));
     if let Some(left) = left.filter(|_| busy) {
         return NotDumped { cause, frozen, again: Some((packets, left)) };
     }
@@ -242,14 +245,14 @@ fn failed(source: &Source, id: &InstanceId, ended: Option<Ended>) -> NotDumped {
     NotDumped { cause, frozen, again: None }
 }
 
-/// The channels between the dump's thread and the task that waits for it.
+/// Channels between the dump thread and the async task that waits for it.
 struct Talk {
     freezes: oneshot::Sender<()>,
     tell: oneshot::Sender<Dumped>,
     fate: oneshot::Receiver<Fate>,
 }
 
-/// What the dump's thread works with.
+/// The context of the dump thread.
 struct Thread {
     source: Source,
     subject: Subject,
@@ -258,19 +261,20 @@ struct Thread {
     runtime: Handle,
 }
 
-/// What the hooks of the dump leave for each other and for the end.
+/// State shared between the dump's hooks and the code that runs after the dump.
 #[derive(Default)]
 struct Notes {
     frozen_us: Cell<u64>,
     frozen_at: Cell<Option<Instant>>,
     sent_before: Cell<u64>,
     busy: Cell<bool>,
-    /// Whether CRIU is to leave memory out.
+    /// Whether CRIU is expected to skip the memory that the agent transfers.
     withholds: Cell<bool>,
     packets: RefCell<Option<Incoming>>,
     left: RefCell<Option<Left>>,
     memory: Cell<Option<oneshot::Receiver<Result<u64>>>>,
-    /// Dropped when this thread ends. Until then another thread keeps the memory.
+    /// Dropped when the dump thread exits. Until then, the memory sender thread keeps the dirty page trackers
+    /// alive.
     working: Cell<Option<mpsc::Sender<Infallible>>>,
     trees: RefCell<Option<JoinHandle<Result<SentTrees>>>>,
     /// Dropped when CRIU has dumped the container.
@@ -291,12 +295,12 @@ impl Thread {
         let mut frozen = || {
             notes.frozen_us.set(unix_us());
             notes.frozen_at.set(Some(Instant::now()));
-            // If nobody listens any more, nobody needs to know.
+            // The send fails only if the receiver has stopped waiting.
             freezes.take().map(|freezes| freezes.send(()));
             refusable(self.frozen(&notes))
         };
         let mut held = |phases: &Phases| {
-            // If nobody is left to decide, the container stays frozen until another agent does.
+            // If no one is left to decide, the container stays frozen until a restarted agent decides.
             let Some(((tell, fate), dumped)) = talk.take().zip(self.dumped(&notes, *phases)) else {
                 return Fate::Keep;
             };
@@ -304,7 +308,7 @@ impl Thread {
             fate.blocking_recv().unwrap_or(Fate::Keep)
         };
         let mut poised = Some(poised);
-        // Another thread looks for new obstacles while CRIU starts.
+        // Check for new blockers on another thread while CRIU starts.
         let subject = self.subject.clone();
         let mut movable = self.runtime.spawn_blocking(move || subject.seems_movable());
         let mut ready = || refusable(self.ready(&notes, poised.take(), &mut movable));
@@ -312,25 +316,25 @@ impl Thread {
         let frozen = notes.frozen_us.get() > 0;
         if !frozen && let Err(error) = self.undo(&notes) {
             let instance = self.subject.container.instance();
-            tracing::warn!(%instance, "let the container go on: {error:#}");
+            tracing::warn!(%instance, "failed to resume container: {error:#}");
         }
         let busy = notes.busy.get();
         Ended { result, frozen, busy, packets: notes.packets.take(), left: notes.left.take() }
     }
 
-    /// The first hook: CRIU is ready to freeze the container. This waits until the target is ready, too.
+    /// First hook, called when CRIU is ready to freeze the container. Waits until the target is ready too.
     fn ready(
         &self,
         notes: &Notes,
         poised: Option<JoinHandle<Result<()>>>,
         movable: &mut JoinHandle<bool>,
     ) -> Result<()> {
-        poised.map_or(Ok(()), |poised| self.runtime.block_on(poised)?).context("the target")?;
+        poised.map_or(Ok(()), |poised| self.runtime.block_on(poised)?).context("the target failed to prepare for the freeze")?;
         let seems_movable = self.runtime.block_on(movable)?;
         self.ensure_wanted()?;
-        // A task that is slowed down by a quota would take longer to freeze.
+        // A task that is throttled by a CPU quota would take longer to freeze.
         self.throttle.lift()?;
-        // An earlier attempt has put them back.
+        // A previous attempt may have restored the I/O limits.
         lift_io_limits(&self.source.machine, &self.subject.member.instance);
         if !seems_movable {
             self.subject.check_again()?;
@@ -346,13 +350,15 @@ impl Thread {
     }
 
     fn ensure_wanted(&self) -> Result<()> {
-        ensure!(!self.attempt.cancel.is_cancelled(), "no longer wanted");
+        ensure!(!self.attempt.cancel.is_cancelled(), "dump canceled");
         Ok(())
     }
 
-    /// Gives a container that wasn't frozen its freezer and its packets back.
+    /// Cleans up after an attempt that never froze the container: releases the hold on its freezer and
+    /// delivers its buffered packets.
     fn undo(&self, notes: &Notes) -> Result<()> {
-        // A companion that has ended must not keep the others frozen.
+        // Resume all containers before checking for errors: an exited sidecar must not keep the others
+        // frozen.
         let resumed: Vec<_> = self.subject.all().rev().map(|one| one.container.resume().map(drop)).collect();
         resumed.into_iter().collect::<Result<(), _>>()?;
         let Some(packets) = notes.packets.take().filter(|_| !self.attempt.settle.is_zero()) else {
@@ -368,15 +374,15 @@ impl Thread {
 
     fn dump<'a>(&'a self, hooks: DumpHooks<'a>) -> Result<Outcome> {
         let criu = self.source.machine.criu.as_ref();
-        let criu = criu.context("this node has no CRIU that works; run deploy/setup-host.sh")?;
-        // From now on a new lease doesn't thaw the container.
+        let criu = criu.context("no working CRIU on this node; run deploy/setup-host.sh")?;
+        // From here on, a lease renewal doesn't thaw the container.
         self.subject.all().try_for_each(|one| one.container.hold().map(drop))?;
         let others: Vec<_> = self.subject.companions.iter().map(|one| &one.spec).collect();
         Ok(dump_together(criu, &self.subject.spec, &others, hooks)?)
     }
 
-    /// The second hook: the container has just been frozen. It is cut off from the network, and at the same time the
-    /// kernel says what has changed in its memory.
+    /// Second hook, called right after the container is frozen. Isolates the container from the network and
+    /// concurrently scans for dirty pages.
     fn frozen(&self, notes: &Notes) -> Result<Carried> {
         let mut left = notes.left.borrow_mut();
         notes.sent_before.set(left.as_ref().map_or(0, |left| left.trees.sent_bytes()));
@@ -384,11 +390,10 @@ impl Thread {
         let packets = notes.packets.borrow();
         let packets = packets.as_ref();
         let (waiting, last) = std::thread::scope(|scope| {
-            // The new thread gets the memory, because it needs the processor all the time. This one mostly waits for
-            // the kernel.
+            // Scan on the new thread, because the scan is CPU-bound. This thread mostly waits for the kernel.
             let looking = scope.spawn(move || memory.map(Memory::last_look).transpose());
             let waiting = self.cut_off(packets);
-            let last = looking.join().map_err(|_| anyhow!("a worker panicked"))?;
+            let last = looking.join().map_err(|_| anyhow!("worker thread panicked"))?;
             anyhow::Ok((waiting?, last?.unwrap_or_default()))
         })?;
         let busy = !waiting.is_empty()
@@ -422,7 +427,8 @@ impl Thread {
         Ok(carried)
     }
 
-    /// Lets tests lose data behind the trackers' backs, to show that `verify: contents` notices.
+    /// Lets tests drop writes without the dirty trackers noticing, to show that `verify: contents` detects
+    /// the loss.
     fn inject_losses(&self, left: &mut Left) -> Result<()> {
         let fails =
             |point| self.runtime.block_on(failpoint::reach(&self.source.machine.config.name, point)).is_err();
@@ -430,7 +436,7 @@ impl Thread {
         if fails("source-tracking-volumes") { left.trees.lose_volume_writes() } else { Ok(()) }
     }
 
-    /// Has another thread send the rest of the memory.
+    /// Sends the remaining memory on another thread.
     fn send_memory(&self, notes: &Notes, memory: Option<Memory>, last: Scans, most_bytes: Option<u64>) {
         let (tell, sent) = oneshot::channel();
         let (working, ended) = mpsc::channel::<Infallible>();
@@ -439,15 +445,16 @@ impl Thread {
         self.runtime.spawn_blocking(move || {
             let Some(mut memory) = memory else { return drop(tell.send(Ok(0))) };
             let sent = memory.finish(last, most_bytes).map(|()| memory.bytes());
-            // If the dump has failed, nobody needs to know.
+            // The send fails only if the dump has failed.
             let _ = tell.send(sent);
-            // To let go of the memory takes long, because its pages lose their protection one by one, and nobody should wait
-            // for that.
+            // Drop the trackers only after the dump thread exits: removing write protection page by page is
+            // slow, and must not delay anything.
             let _ended = ended.recv();
         });
     }
 
-    /// Cuts the container off from the network. Returns which connections were half made at that moment.
+    /// Isolates the container from the network. Returns the connection handshakes that were in progress at
+    /// that moment.
     fn cut_off(&self, packets: Option<&Incoming>) -> Result<Handshakes> {
         let network = self.source.machine.network()?;
         self.runtime.block_on(async {
@@ -456,14 +463,14 @@ impl Thread {
             }
             anyhow::Ok(network.raise_shield(self.subject.container.instance().as_str()).await?)
         })?;
-        handshakes(self.subject.spec.init).context("look for handshakes")
+        handshakes(self.subject.spec.init).context("failed to check for pending handshakes")
     }
 
     fn dumped(&self, notes: &Notes, phases: Phases) -> Option<Dumped> {
         drop(notes.dumping.take());
         if notes.withholds.get() && !phases.withheld {
             let instance = self.subject.container.instance();
-            tracing::warn!(%instance, "CRIU has saved all memory once more, which takes long; has the kernel CONFIG_FANOTIFY_ACCESS_PERMISSIONS?");
+            tracing::warn!(%instance, "CRIU dumped all memory again, which lengthens the freeze; check that the kernel has CONFIG_FANOTIFY_ACCESS_PERMISSIONS");
         }
         Some(Dumped {
             phases,
@@ -478,12 +485,12 @@ impl Thread {
     }
 }
 
-/// Turns a hook's result into its answer to CRIU.
+/// Converts a hook's error into a refusal for CRIU.
 fn refusable<T>(result: Result<T>) -> Result<T, Refused> {
     result.map_err(|error| Refused::because(format!("{error:#}")))
 }
 
-/// Adds up the sizes of the files in a directory.
+/// Returns the total size of the files in a directory.
 fn size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum()

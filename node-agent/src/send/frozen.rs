@@ -1,8 +1,8 @@
-//! Frozen containers: what becomes of them once the log has decided. After a post-copy they stay until the target has
-//! all memory.
+//! Handles frozen source containers once their migration has committed or aborted. After a post-copy, they
+//! are kept until the target has all memory.
 //!
-//! What is kept for them is lost with this process. That is safe: packets are sent again, and a container stays
-//! frozen also without the CRIU that has dumped it.
+//! The state held for frozen containers is lost if the agent exits. That is safe: packets are retransmitted,
+//! and a container stays frozen even without the CRIU process that dumped it.
 
 use super::Source;
 use super::freeze::{Ended, FreezeCost, Frozen};
@@ -17,19 +17,19 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Tells the CRIU that holds a container what becomes of it, and waits until CRIU is done.
+/// Sends the final decision to the CRIU process that holds a container, and waits for CRIU to finish.
 pub(crate) async fn end(dump: (oneshot::Sender<Fate>, JoinHandle<Ended>), fate: Fate) -> Result<()> {
     let (decide, thread) = dump;
-    // If the dump has failed by itself, nobody listens.
+    // The send fails only if the dump has already failed.
     let _ = decide.send(fate);
-    let ended = thread.await.context("the dump's thread panicked")?;
+    let ended = thread.await.context("dump thread panicked")?;
     let killed = matches!(ended.result, Ok(Outcome::Killed { .. }));
-    ensure!(fate == Fate::Kill || !killed, "CRIU killed the container instead of letting it go");
+    ensure!(fate == Fate::Kill || !killed, "CRIU killed the container instead of releasing it");
     Ok(())
 }
 
-/// Kills a frozen container, because it runs on its target now, and passes its packets on. An instance that isn't
-/// frozen for a move is left alone.
+/// Kills a frozen container whose task now runs on the target, and forwards its buffered packets. Does
+/// nothing if the instance is not frozen for a migration.
 pub(crate) async fn kill(source: &Source, id: &InstanceId) -> Result<()> {
     let Some(Frozen { packets, dump, cost, volumes }) = source.frozen.take(id) else { return Ok(()) };
     if let Some(cost) = cost {
@@ -37,7 +37,7 @@ pub(crate) async fn kill(source: &Source, id: &InstanceId) -> Result<()> {
     }
     failpoint::reach(&source.machine.config.name, "source-committed").await?;
     if let Some(packets) = packets {
-        // This comes first, because clients wait for it.
+        // Forward the packets first, because clients are waiting.
         pass_on(source, id, packets);
     }
     thaw_volumes(volumes).await;
@@ -47,8 +47,9 @@ pub(crate) async fn kill(source: &Source, id: &InstanceId) -> Result<()> {
     }
 }
 
-/// Leaves a container frozen that belongs to its target now, and passes its packets on. After a post-copy it may stay
-/// for long, because some of its memory is only here; then it is cut off from the network.
+/// Keeps a container frozen after its task has been committed to the target, and forwards its buffered
+/// packets. After a post-copy the container may stay for a long time, as it has the only copy of some memory,
+/// so it is also disconnected from the network.
 pub(crate) async fn lend(source: &Source, id: &InstanceId) {
     let take = |frozen: &mut Frozen| {
         (frozen.packets.take(), frozen.cost.take(), std::mem::take(&mut frozen.volumes))
@@ -66,20 +67,20 @@ pub(crate) async fn lend(source: &Source, id: &InstanceId) {
     }
     let cut_off = async { anyhow::Ok(source.machine.network()?.delete_veth(&id.to_string()).await?) };
     if let Err(error) = cut_off.await {
-        tracing::warn!(instance = %id, "delete the container's network: {error:#}");
+        tracing::warn!(instance = %id, "failed to delete the container's veth: {error:#}");
     }
 }
 
-/// Lets everybody write to volumes again. That waits for the disk.
+/// Thaws frozen volumes on a worker thread, because thawing waits for the disk.
 pub(super) async fn thaw_volumes(volumes: Vec<container_volume::Frozen>) {
     if !volumes.is_empty() {
-        // Nothing is done with a panic: the next agent thaws them.
+        // A panic is ignored: a restarted agent thaws the volumes.
         let _ = tokio::task::spawn_blocking(move || drop(volumes)).await;
     }
 }
 
-/// Remembers what a freeze has cost, for the next estimate. A freeze in which CRIU carried all memory says nothing
-/// about others.
+/// Records the cost of a freeze for future estimates. Freezes in which CRIU dumped all memory are not
+/// representative and are skipped.
 fn learn(source: &Source, id: &InstanceId, cost: FreezeCost) {
     if outgoing(source, id).is_some_and(|migration| migration.terms.engine != Engine::None) {
         let took = cost.since.elapsed().saturating_sub(cost.waited);
@@ -87,17 +88,18 @@ fn learn(source: &Source, id: &InstanceId, cost: FreezeCost) {
     }
 }
 
-/// Finds the migration that takes a task away from this node.
+/// Finds the migration that moves an instance's task off this node.
 fn outgoing(source: &Source, id: &InstanceId) -> Option<MigrationAssignment> {
     let assignment = source.node.assignment();
     assignment.migrations.values().find(|m| m.side == Side::Source && m.task.task == id.task).cloned()
 }
 
-/// How long other nodes may take to learn of a move. Until then their packets for the task still come here.
+/// How long other nodes may take to learn of a migration. Until then, their packets for the task still arrive
+/// at the source.
 const RELAY_TIME: Duration = Duration::from_secs(2);
 
-/// Sends the packets that were kept for a task to the node that has it now. If no node has it, they go where the
-/// network sends them.
+/// Forwards a task's buffered packets to the node that now owns the task. If no other node owns it, releases
+/// them to the overlay network.
 fn pass_on(source: &Source, id: &InstanceId, packets: Incoming) {
     let owner = source.node.assignment().routes.get(&packets.address()).copied();
     let (source, id) = (source.clone(), id.clone());
@@ -111,9 +113,9 @@ fn pass_on(source: &Source, id: &InstanceId, packets: Incoming) {
         };
         match sent.await {
             Ok(released) => {
-                tracing::debug!(instance = %id, frames = released.frames, "passed the packets on")
+                tracing::debug!(instance = %id, frames = released.frames, "forwarded buffered packets")
             }
-            Err(error) => tracing::warn!(instance = %id, "pass the packets on: {error:#}"),
+            Err(error) => tracing::warn!(instance = %id, "failed to forward buffered packets: {error:#}"),
         }
     });
 }

@@ -1,4 +1,4 @@
-//! What earlier migrations have taught, for the estimate of the next one.
+//! Measurements from earlier migrations, used to estimate the next migration's freeze time.
 
 use agent_core::converge::FIXED_ASSUMED;
 use dray_model::NodeName;
@@ -7,42 +7,45 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How many tasks are remembered. The one that was frozen longest ago is forgotten first.
+/// Maximum number of tasks in the history. The least recently frozen task is evicted first.
 const TASKS_MAX: usize = 256;
 
-/// Everything that was learnt. It is only kept in memory, because it is soon learnt again. Cheap to clone.
+/// Bandwidth and freeze times of earlier migrations. Kept only in memory, since they are quickly measured
+/// again. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Learnt(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// The bytes per second that went to each node last.
+    /// Last measured bandwidth to each node, in bytes per second.
     bandwidth: BTreeMap<NodeName, u64>,
-    /// What a freeze of each task costs besides sending memory. The task that was frozen last is the last.
+    /// Fixed freeze cost of each task, excluding the memory transfer. Ordered from least to most recently
+    /// frozen.
     fixed: VecDeque<(TaskId, Duration)>,
 }
 
-/// What is known about a migration before it begins.
+/// The expected costs of a migration, based on earlier migrations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Known {
-    /// The bytes per second that go to the target, if any went there before.
+    /// Last measured bandwidth to the target in bytes per second, if any.
     pub(crate) bandwidth: Option<u64>,
-    /// How long a freeze takes besides sending memory and files.
+    /// Freeze time excluding the transfer of memory and files.
     pub(crate) fixed: Duration,
-    /// Whether that was measured with this very task. Then the time for its shared memory is part of it.
+    /// Whether `fixed` was measured for this same task, in which case it includes the time for the task's
+    /// shared memory.
     pub(crate) is_own: bool,
 }
 
 impl State {
-    /// What a freeze of a task costs. For a task that was never frozen here it is the least of all that are known: a
-    /// task that took longer did so because of its own shared memory or descriptors.
+    /// Returns a task's fixed freeze cost. For a task never frozen on this node, uses the lowest known cost,
+    /// because higher costs are due to other tasks' own shared memory or descriptors.
     fn fixed(&self, task: &TaskId) -> Duration {
         let known = self.fixed.iter().find(|(known, _)| known == task);
         let known = known.or_else(|| self.fixed.iter().min_by_key(|(_, fixed)| *fixed));
         known.map_or(FIXED_ASSUMED, |(_, fixed)| *fixed)
     }
 
-    /// Removes a task, and returns what a freeze of it costs.
+    /// Removes a task from the history and returns its fixed freeze cost.
     fn take(&mut self, task: &TaskId) -> Option<Duration> {
         let at = self.fixed.iter().position(|(known, _)| known == task)?;
         self.fixed.remove(at).map(|(_, fixed)| fixed)
@@ -54,19 +57,19 @@ impl Learnt {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known of a task and of the link to a node.
+    /// Returns the expected costs of migrating `task` to `node`.
     pub(crate) fn of(&self, task: &TaskId, node: &NodeName) -> Known {
         let state = self.state();
         let is_own = state.fixed.iter().any(|(known, _)| known == task);
         Known { bandwidth: state.bandwidth.get(node).copied(), fixed: state.fixed(task), is_own }
     }
 
-    /// Notes how many bytes per second went to a node.
+    /// Records the bandwidth to a node, in bytes per second.
     pub(crate) fn went(&self, node: &NodeName, bandwidth: u64) {
         self.state().bandwidth.insert(node.clone(), bandwidth);
     }
 
-    /// Notes how long a task was frozen, without the time in which everything waited for its memory and files.
+    /// Records a task's freeze time, excluding the time spent waiting for memory and files to be sent.
     pub(crate) fn froze(&self, task: &TaskId, took: Duration) {
         let mut state = self.state();
         let fixed = state.take(task).map_or(took, |before| (before * 3 + took) / 4);

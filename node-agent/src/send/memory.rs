@@ -1,5 +1,5 @@
-//! Sends a task's memory. The tracker finds what has changed since the last look, the books say what the target needs
-//! of it, and those pages are read and put into the outbox.
+//! Sends a task's memory. The tracker finds the pages dirtied since the last scan, the page accounting
+//! selects those that the target needs, and the selected pages are read and queued in the outbox.
 
 use super::books::{Books, Seen, Word};
 use crate::transfer::{CHUNK_BYTES, Item, Outbox, Pages, container_and_pid, process_number};
@@ -9,25 +9,24 @@ use container_checkpoint::{PAGE_BYTES, Ranges, Span};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The most and the fewest bytes that are sent between two looks at the clock.
+/// Upper and lower bounds on the bytes sent between two deadline checks.
 const PART_BYTES_MAX: u64 = 16 << 20;
 const PART_BYTES_MIN: u64 = 256 << 10;
-/// How many runs of pages one message may name. They take less than 1 MiB of it, of the 8 MiB that a message may
-/// have.
+/// Maximum number of page runs per message. They take less than 1 MiB of the 8 MiB message size limit.
 const RUNS_MAX: usize = 64 << 10;
 
-/// A scan of each container, in the order of the containers' numbers.
+/// One memory scan per container, ordered by container index.
 pub(super) type Scans = Vec<Scan>;
 
-/// The memory of one task.
+/// Tracks and sends the memory of one task.
 #[derive(Debug)]
 pub(super) struct Memory {
-    /// By the numbers of the containers.
+    /// Dirty page trackers, by container index.
     trackers: BTreeMap<u32, Tracker>,
     books: Books,
     outbox: Outbox,
     compared_in: Duration,
-    /// For fault injection: one changed page isn't sent in the last round.
+    /// Fault injection: skip one dirty page in the final round.
     pub(super) loses_page: bool,
 }
 
@@ -36,14 +35,14 @@ impl Memory {
         Memory { trackers, books: Books::default(), outbox, compared_in: Duration::ZERO, loses_page: false }
     }
 
-    /// Finds what has changed. Returns how many bytes are to be sent.
+    /// Scans for dirty pages. Returns the number of bytes pending.
     pub(super) fn scan(&mut self) -> Result<u64> {
         let scans: Result<Scans, _> = self.trackers.values_mut().map(Tracker::scan).collect();
-        let scans = scans.context("find what changed in its memory")?;
+        let scans = scans.context("failed to scan for dirty pages")?;
         self.enter(&scans)
     }
 
-    /// Enters a scan into the books. Returns how many bytes are to be sent.
+    /// Records scans in the page accounting. Returns the number of bytes pending.
     fn enter(&mut self, scans: &[Scan]) -> Result<u64> {
         self.compared_in = scans.iter().map(|scan| scan.compared_in).sum();
         let seen: Vec<_> = self
@@ -66,8 +65,8 @@ impl Memory {
         Ok(self.books.pending_bytes())
     }
 
-    /// Sends what the last scan has found while the task runs. After each `part_bytes` it asks whether it `goes_on`.
-    /// A page that can't be read is gone by now, or the next scan finds it again.
+    /// Sends pending pages while the task runs, calling `goes_on` before every `part_bytes` to check whether
+    /// to continue. Unreadable pages are skipped: they are either gone or found again by the next scan.
     pub(super) fn send_while(&mut self, part_bytes: u64, goes_on: &dyn Fn() -> bool) -> Result<()> {
         let part_bytes = part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) / PAGE_BYTES * PAGE_BYTES;
         for (process, pid, pending) in self.books.pending() {
@@ -81,7 +80,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Sends what the last scan has found while the task is frozen. A page that can't be read is an error.
+    /// Sends all pending pages while the task is frozen. Fails if a page can't be read.
     fn send_frozen(&mut self) -> Result<()> {
         for (process, pid, mut pending) in self.books.pending() {
             if std::mem::take(&mut self.loses_page)
@@ -107,17 +106,17 @@ impl Memory {
         };
         let read = match read_pages(pid, part, &files, &mut send) {
             Ok(read) => read,
-            // The process has ended, and the next scan won't find it any more.
+            // The process has exited, and the next scan will no longer list it.
             Err(ReadError::Process { .. }) if !frozen => return Ok(()),
             Err(ReadError::Sink(error)) => return Err(error),
             Err(error @ ReadError::Process { .. }) => {
-                return Err(anyhow!("read its memory: {error}"));
+                return Err(anyhow!("failed to read process memory: {error}"));
             }
         };
         packing.send()?;
         tracker.sent_nothing(pid, &read.zero);
         let lost = read.unread.bytes();
-        ensure!(!frozen || lost == 0, "{lost} bytes of process {process} can't be read");
+        ensure!(!frozen || lost == 0, "failed to read {lost} bytes of memory of process {process}");
         let tried = read.delivered.union(&read.zero);
         if let Some(word) = self.books.sent(process, &tried, &read.delivered) {
             self.tell(word)?;
@@ -125,32 +124,32 @@ impl Memory {
         Ok(())
     }
 
-    /// How long a freeze takes for memory that several processes share, however little is left to send: this node
-    /// compares all of it, and the target puts all of it in its place.
+    /// Estimates the freeze time due to shared memory, which doesn't depend on how much is dirty: the source
+    /// compares all of it, and the target populates all of it.
     pub(super) fn sharing(&self) -> Duration {
         self.compared_in * 2
     }
 
-    /// How many bytes of memory the task has in the mappings that are sent here.
+    /// Returns the task's resident bytes in the mappings that the agent transfers.
     pub(super) fn bytes(&self) -> u64 {
         self.books.present_bytes()
     }
 
-    /// Looks for the last time, now that the task is frozen. If the freeze has come at a bad moment, the next look finds the same
-    /// and more.
+    /// Runs the final dirty page scan on the frozen task. If the freeze is retried, the next scan reports the
+    /// same pages plus any new ones.
     pub(super) fn last_look(&mut self) -> Result<Scans> {
         self.trackers
             .values_mut()
             .map(Tracker::look)
             .collect::<Result<_, _>>()
-            .context("find what changed in its memory")
+            .context("failed to scan for dirty pages")
     }
 
-    /// Sends the rest, while CRIU dumps the task. If `most_bytes` is set and more than that is left, the target fetches it
-    /// later.
+    /// Sends the remaining memory while CRIU dumps the task. If `most_bytes` is set and more than that
+    /// remains, defers the memory to post-copy.
     pub(super) fn finish(&mut self, mut last: Scans, most_bytes: Option<u64>) -> Result<()> {
         for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
-            tracker.compare(scan).context("find what changed in its memory")?;
+            tracker.compare(scan).context("failed to scan for dirty pages")?;
         }
         let left = self.enter(&last)?;
         match most_bytes {
@@ -163,7 +162,8 @@ impl Memory {
         Ok(())
     }
 
-    /// Tells the target which pages it has to fetch. Pages of files are sent: the task can't run without them.
+    /// Sends the list of pages that the target must fetch by post-copy. File-backed pages are sent now,
+    /// because the task can't run without them.
     fn leave(&mut self) -> Result<()> {
         for (process, pid, pending) in self.books.pending() {
             let files = tracker_of(&mut self.trackers, process)?.files(pid);
@@ -190,10 +190,10 @@ impl Memory {
 fn tracker_of(trackers: &mut BTreeMap<u32, Tracker>, process: u32) -> Result<&mut Tracker> {
     trackers
         .get_mut(&container_and_pid(process).0)
-        .with_context(|| format!("process {process} is in no container"))
+        .with_context(|| format!("process {process} belongs to no container"))
 }
 
-/// Collects pages of one process until they fill a message.
+/// Batches the pages of one process into messages.
 struct Packing<'a> {
     outbox: &'a Outbox,
     process: u32,
@@ -202,7 +202,7 @@ struct Packing<'a> {
 }
 
 impl Packing<'_> {
-    /// Adds pages, and sends each message that is full.
+    /// Appends pages, sending each message as it fills up.
     fn add(&mut self, batch: PageBatch<'_>) -> Result<()> {
         let (mut address, mut bytes) = (batch.address, batch.bytes);
         while !bytes.is_empty() {
@@ -229,7 +229,7 @@ impl Packing<'_> {
     }
 }
 
-/// Cuts ranges into parts that have so many bytes each.
+/// Splits ranges into parts of at most `bytes` bytes each.
 fn parts(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
     let (mut parts, mut part, mut room) = (Vec::new(), Ranges::new(), bytes);
     for mut span in ranges.iter() {
@@ -248,7 +248,7 @@ fn parts(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
     parts
 }
 
-/// Cuts ranges into parts that have so many runs each.
+/// Splits ranges into parts of at most `runs` runs each.
 fn pieces(ranges: &Ranges, runs: usize) -> Vec<Ranges> {
     let spans: Vec<Span> = ranges.iter().collect();
     spans.chunks(runs).map(|piece| piece.iter().copied().collect()).collect()
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
     use crate::transfer::runs;
 
-    /// Every other page of the heap is gone.
+    /// Every other page of the heap has been released.
     #[test]
     fn a_torn_heap_fits_into_messages() {
         let page = |at: u64| Span { start: at * PAGE_BYTES, end: (at + 1) * PAGE_BYTES };
@@ -267,7 +267,7 @@ mod tests {
         let pieces = pieces(&torn, RUNS_MAX);
         assert_eq!(pieces.iter().map(Ranges::pages).sum::<u64>(), 300_000);
         assert_eq!(pieces.iter().fold(Ranges::new(), |whole, piece| whole.union(piece)), torn);
-        // Two lengths and tags, an address of six bytes, a count of five.
+        // Two lengths and tags, a 6-byte address and a 5-byte count.
         const RUN_BYTES: usize = 16;
         assert!(pieces.iter().all(|piece| runs(piece).len() * RUN_BYTES <= 1 << 20));
     }

@@ -1,7 +1,7 @@
-//! After a post-copy: gives the target the memory that is still on this node.
+//! Post-copy on the source: serves the memory that the target has not received yet.
 //!
-//! The processes stay frozen until the log says that the target lacks nothing. Nothing is remembered between two
-//! requests. So when either agent is restarted, the target only has to ask again.
+//! The processes stay frozen until the Raft log records that the target has all memory. Requests are
+//! stateless, so after either agent restarts, the target only has to repeat its request.
 
 use super::Source;
 use crate::failpoint;
@@ -26,27 +26,28 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// The most bytes that one request may ask for.
+/// Maximum size of one page request, in bytes.
 const WANTED_BYTES_MAX: u64 = 1 << 20;
 
-/// A frozen task of which the target still needs memory.
+/// Serves the pages of a frozen task to the post-copy target.
 struct Lender {
     source: Source,
     migration: MigrationId,
-    /// The processes: by their numbers in the container, their numbers on this machine.
+    /// Maps each process number (container index and PID within the container) to its host PID.
     processes: Arc<BTreeMap<u32, i32>>,
-    /// Limits the rate. Set only for pages that nobody waits for.
+    /// Bandwidth limiter. Set only for background requests, which no process is blocked on.
     pacer: Option<Pacer>,
-    /// Decides what is compressed, by how fast the link was while the task ran. Single pages say little about that.
+    /// Compression policy, based on the bandwidth measured during pre-copy. Single pages are too small to
+    /// measure it.
     choice: Choice,
 }
 
-/// Why a target doesn't get the pages that it asks for.
+/// Why a page request could not be served.
 #[derive(Debug)]
 enum NotLent {
-    /// The pages are nowhere any more. The target kills the task when it hears that.
+    /// The pages no longer exist anywhere. The target responds by killing the task.
     Lost(String),
-    /// The target may ask again in a moment.
+    /// A transient failure; the target may retry.
     NotNow(anyhow::Error),
 }
 
@@ -65,7 +66,7 @@ impl NotLent {
     }
 }
 
-/// Serves the target of a migration from this node: gives it the pages that it asks for.
+/// Handles a post-copy page request stream from a migration's target.
 pub(crate) async fn lend(
     source: Source,
     target: NodeName,
@@ -73,9 +74,9 @@ pub(crate) async fn lend(
 ) -> Result<ReceiverStream<Result<PagesResponse, Status>>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must name the migration"));
+        return Err(Status::invalid_argument("the first message must identify the migration"));
     };
-    let malformed = |_| Status::invalid_argument("the migration's name is malformed");
+    let malformed = |_| Status::invalid_argument("invalid migration ID");
     let migration = start.migration.parse().map_err(malformed)?;
     let assigned = assigned(&source, migration).map_err(NotLent::status)?;
     if assigned.peer != target {
@@ -94,20 +95,20 @@ pub(crate) async fn lend(
     Ok(ReceiverStream::new(answers))
 }
 
-/// Finds the migration in the assignment. If it isn't listed any more, the memory is lost, but only a leader's word
-/// counts: the ledger may be out of date.
+/// Finds the post-copy migration in this node's assignment. If it is not listed, the memory counts as lost,
+/// but only once a leader has sent the assignment, because the persisted one may be stale.
 fn assigned(source: &Source, migration: MigrationId) -> Result<MigrationAssignment, NotLent> {
     let assignment = source.node.assignment();
     let assigned = assignment.migrations.get(&migration);
     let lent = assigned.filter(|assigned| assigned.side == Side::Source && assigned.terms.is_postcopy());
     match lent {
         Some(lent) => Ok(lent.clone()),
-        None if assignment.generation == 0 => Err(anyhow!("no leader has been heard from yet").into()),
-        None => Err(NotLent::Lost(format!("{} has nothing left of {migration}", source.machine.config.name))),
+        None if assignment.generation == 0 => Err(anyhow!("no assignment received from a leader yet").into()),
+        None => Err(NotLent::Lost(format!("{} no longer holds the memory of migration {migration}", source.machine.config.name))),
     }
 }
 
-/// The task's processes. An error if they aren't frozen.
+/// Returns the host PIDs of the task's processes. Fails if the processes are not frozen.
 fn frozen(machine: &Machine, assigned: &MigrationAssignment) -> Result<BTreeMap<u32, i32>, NotLent> {
     let task = &assigned.task;
     let id = InstanceId { task: task.task.clone(), epoch: Epoch(task.epoch.0.saturating_sub(1)) };
@@ -123,9 +124,9 @@ fn frozen(machine: &Machine, assigned: &MigrationAssignment) -> Result<BTreeMap<
 }
 
 fn frozen_in(machine: &Machine, id: &Member) -> Result<BTreeMap<u32, i32>, NotLent> {
-    let gone = || NotLent::Lost(format!("nothing is left of {id} on {}", machine.config.name));
+    let gone = || NotLent::Lost(format!("{id} no longer exists on {}", machine.config.name));
     let cgroup = machine.cgroups.instance(&runtime_id(id));
-    let freezer = match Freezer::at(cgroup.freezer_dir().context("its cgroup has no freezer")?) {
+    let freezer = match Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?) {
         Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
         freezer => freezer?,
     };
@@ -145,7 +146,7 @@ impl Lender {
         mut requests: Streaming<PagesRequest>,
         answer: mpsc::Sender<Result<PagesResponse, Status>>,
     ) {
-        // A target that hangs up has all it needs, or calls again.
+        // A target that disconnects either has all pages or will reconnect.
         while let Ok(Some(PagesRequest { message: Some(Message::Wanted(wanted)) })) = requests.message().await
         {
             let answered = self.answer(wanted).await;
@@ -159,9 +160,9 @@ impl Lender {
     async fn answer(&mut self, wanted: PagesWanted) -> Result<PagesResponse, Status> {
         let pages = ranges(&wanted.runs).map_err(|error| Status::invalid_argument(error.to_string()))?;
         if pages.bytes() > WANTED_BYTES_MAX {
-            return Err(Status::invalid_argument("too much is wanted at once"));
+            return Err(Status::invalid_argument("page request exceeds the size limit"));
         }
-        // Once the migration isn't listed any more, the processes may be killed at any moment.
+        // Once the migration leaves the assignment, the processes may be killed at any time.
         assigned(&self.source, self.migration).map_err(NotLent::status)?;
         let (processes, process) = (self.processes.clone(), wanted.process);
         let read = self.source.machine.blocking(move |_| Ok(read(&processes, process, &pages))).await;
@@ -175,12 +176,12 @@ impl Lender {
     }
 }
 
-/// Reads pages. Those that have only zeros are left out.
+/// Reads the requested pages of a process, omitting zero pages.
 fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result<Vec<Pages>, NotLent> {
     let pid = processes.get(&process);
-    let pid = pid.ok_or_else(|| NotLent::Lost(format!("there is no process {process}")))?;
+    let pid = pid.ok_or_else(|| NotLent::Lost(format!("process {process} not found")))?;
     let mut found = Vec::new();
-    // Pages of files aren't asked for: they went with the task.
+    // File-backed pages are never requested: they were sent before the task resumed.
     let files = Ranges::new();
     let read = read_pages::<Infallible>(*pid, wanted, &files, &mut |PageBatch { address, bytes }| {
         let span = Span { start: address, end: address + bytes.len() as u64 };
@@ -194,7 +195,7 @@ fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result
     };
     match read.unread.bytes() {
         0 => Ok(found),
-        lost => Err(NotLent::Lost(format!("{lost} bytes of process {process} can't be read"))),
+        lost => Err(NotLent::Lost(format!("failed to read {lost} bytes of memory of process {process}"))),
     }
 }
 

@@ -1,11 +1,12 @@
-//! Copies a task in rounds while it runs, until little enough is left to freeze it.
+//! The pre-copy loop: copies a running task in rounds until the remainder is small enough to send during the
+//! freeze.
 //!
 //! ```text
-//! scan -> decide -> (throttle) -> send what changed -> the target has stored it -> scan ...
+//! scan -> decide -> (throttle) -> send changes -> target acknowledges -> scan ...
 //! ```
 //!
-//! This works on a thread of its own. It never stops the task. However it ends, the task gets the CPU quota back that
-//! it had.
+//! The loop runs on a dedicated thread and never stops the task. Whatever the outcome, the task's original
+//! CPU quota is restored.
 
 use super::Source;
 use super::memory::Memory;
@@ -29,20 +30,20 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-/// How often a round looks at the clock.
+/// How many times per second a round checks its deadline.
 const LOOKS_PER_SECOND: u64 = 4;
-/// The time from one round to the next while the task waits for a silent client.
+/// Interval between rounds while the freeze is postponed for a client that has not sent data yet.
 const SILENCE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The copying of one task.
+/// The pre-copy state of one task.
 pub(super) struct Precopy {
     pub(super) source: Source,
     pub(super) id: InstanceId,
-    /// What was agreed with the target. There is none if a checkpoint is taken.
+    /// The migration, or `None` when taking a checkpoint.
     pub(super) migration: Option<MigrationAssignment>,
     pub(super) connections: Connections,
     pub(super) stream: Stream,
-    /// The task's memory. `None` means that CRIU's images have all of it.
+    /// The task's memory, or `None` if the CRIU images contain all of it.
     pub(super) memory: Option<Memory>,
     pub(super) trees: Trees,
     pub(super) throttle: Throttle,
@@ -55,29 +56,29 @@ pub(super) struct Precopy {
     pub(super) fixed: Duration,
     pub(super) rounds: Vec<Round>,
     pub(super) said_converged: bool,
-    /// The most CPU time that was taken from the task, in percent.
+    /// The highest CPU throttling applied to the task, in percent.
     pub(super) throttle_percent: u32,
 }
 
-/// What was measured of the last round, and when.
+/// Timestamps and measurements of the last pre-copy round.
 struct Clock {
     began: Instant,
     scanned: Option<Instant>,
     sent_bytes: u64,
     link_bytes: u64,
     sent_in: Duration,
-    /// What the last decision was made from.
+    /// The input to the last convergence decision.
     measured: Measured,
     converged: bool,
-    /// When the task could first have been frozen.
+    /// When the task first became ready to freeze.
     ready: Option<Instant>,
 }
 
 impl Precopy {
-    /// Copies until the task is to be frozen. An error says why it isn't.
+    /// Runs pre-copy rounds until the task should be frozen. An error means that the task must not be frozen.
     pub(super) fn run(&mut self) -> Result<()> {
         let copied = self.copy();
-        // What is sent during the freeze must arrive in order, so it needs a single connection.
+        // Data sent during the freeze must arrive in order, so switch to a single connection.
         Handle::current().block_on(self.stream.narrow());
         let lifted = if copied.is_err() { self.throttle.lift() } else { Ok(()) };
         copied.and(lifted)
@@ -105,7 +106,7 @@ impl Precopy {
                 },
                 Verdict::Freeze | Verdict::Force => {
                     self.stream.outbox.lift_limit();
-                    tracing::info!(instance = %self.id, rounds = self.rounds.len(), reason = &*decision.reason, "freeze the task");
+                    tracing::info!(instance = %self.id, rounds = self.rounds.len(), reason = &*decision.reason, "freezing task");
                     return self.reach("source-converged");
                 }
                 Verdict::Cancel => bail!("{}", decision.reason),
@@ -121,8 +122,8 @@ impl Precopy {
         }
     }
 
-    /// Whether the freeze is put off, because the kernel still keeps a silent client from the task, or still sends to a
-    /// client whose connection the task has closed.
+    /// Returns whether to postpone the freeze because `TCP_DEFER_ACCEPT` is holding a connection that has
+    /// sent no data yet, or because a socket that the task closed is still sending.
     fn awaits_client(&self, clock: &mut Clock) -> Result<bool> {
         let has_time = clock.ready.get_or_insert_with(Instant::now).elapsed() < SILENCE_TIMEOUT
             && clock.began.elapsed() < self.converge.within()
@@ -131,8 +132,8 @@ impl Precopy {
         Ok(has_time && (self.deferring.have_silent_client()? || self.delivers && is_delivering()?))
     }
 
-    /// Sends the logs. They go first even if nothing else is sent while the task runs, because that doesn't slow the
-    /// task down.
+    /// Sends the container logs. They are sent before the freeze even without pre-copy rounds, because
+    /// copying them doesn't slow the task down.
     fn send_logs(&mut self) -> Result<()> {
         let (number, migration) = (self.round_number(), self.number());
         let (source, cancel) = (&self.source, &self.cancel);
@@ -141,7 +142,7 @@ impl Precopy {
         self.stored(number, None).map(drop)
     }
 
-    /// Looks what has changed, decides what to do next, and tells the decision.
+    /// Scans for changes, decides the next step, and reports the decision.
     fn look(&mut self, clock: &mut Clock) -> Result<Decision> {
         let now = Instant::now();
         let (memory_bytes, files) = self.pending()?;
@@ -154,7 +155,7 @@ impl Precopy {
             sent_bytes: clock.sent_bytes,
             link_bytes: clock.link_bytes,
             sent_in: clock.sent_in,
-            // What was learnt from earlier freezes of this task has the time for shared memory in it.
+            // A fixed cost measured for this task already includes the time for shared memory.
             fixed: self.fixed.max(self.memory.as_ref().map_or(Duration::ZERO, Memory::sharing)),
         };
         if let Some(round) = self.rounds.last_mut() {
@@ -162,9 +163,9 @@ impl Precopy {
         }
         let decision = self.converge.next(&measured, self.leave());
         (clock.measured, clock.converged) = (measured, decision.converged);
-        tracing::debug!(instance = %self.id, ?measured, ?decision, "decided about the next round");
+        tracing::debug!(instance = %self.id, ?measured, ?decision, "pre-copy decision");
         self.reporter.decided(&decision, self.round_number(), pending_bytes);
-        // If the task is frozen at once, nobody needs to hear that it has converged.
+        // Convergence needs no separate report if the task is frozen immediately.
         let waits = matches!(decision.verdict, Verdict::Send { .. } | Verdict::Rest { .. });
         if decision.converged && waits && !std::mem::replace(&mut self.said_converged, true) {
             self.say(Event::Converged);
@@ -172,7 +173,7 @@ impl Precopy {
         Ok(decision)
     }
 
-    /// What has changed in memory and files. Nothing, if there are no rounds that could send it.
+    /// Returns the amount of changed memory and files, or zero if the migration mode has no pre-copy rounds.
     fn pending(&mut self) -> Result<(u64, Files)> {
         if !self.converge.has_rounds() {
             return Ok((0, Files::default()));
@@ -181,8 +182,8 @@ impl Precopy {
         Ok((memory_bytes, self.trees.look()?))
     }
 
-    /// Sends what has changed, and waits until the target has stored it. When time is up, the rest is left to the
-    /// freeze, or the move is called off.
+    /// Runs one pre-copy round: sends the changes and waits for the target's acknowledgment. On timeout, the
+    /// remainder is left for the freeze or the migration is canceled.
     fn round(&mut self, clock: &mut Clock, pause: Duration) -> Result<()> {
         let began = Instant::now();
         let number = self.round_number();
@@ -220,19 +221,19 @@ impl Precopy {
         self.rest(pause.saturating_sub(took))
     }
 
-    /// Ends the round on the further connections, and waits until the target has stored what went over them.
+    /// Ends the round on the parallel memory streams and waits until the target has stored their data.
     fn flush(&self, number: u32) -> Result<()> {
         Handle::current().block_on(async {
             tokio::select! {
                 flushed = self.stream.flush(number) => flushed,
-                // After a cancelled migration nobody needs the stream.
-                () = self.cancel.cancelled() => bail!("no longer wanted"),
+                // Cancel-safe: the stream is not used after a cancellation.
+                () = self.cancel.cancelled() => bail!("transfer canceled"),
             }
         })
     }
 
-    /// Time is up, and the target doesn't even have what the last look has found. That is an error, unless the task
-    /// had converged: then the rest fits into the freeze.
+    /// Handles a timeout in the middle of a round. Fails unless the task had converged, in which case the
+    /// remainder can be sent during the freeze.
     fn late(&self, clock: &Clock) -> Result<()> {
         let measured = Measured { elapsed: clock.began.elapsed(), ..clock.measured };
         ensure!(clock.converged, "{}", self.converge.not_converged(&measured));
@@ -243,7 +244,7 @@ impl Precopy {
         u32::try_from(self.rounds.len()).unwrap_or(u32::MAX).saturating_add(1)
     }
 
-    /// Waits until the target has stored a round. Returns false if it hasn't by `late_at`.
+    /// Waits until the target has stored a round. Returns `false` if `late_at` passes first.
     fn stored(&self, number: u32, late_at: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
         let stored = Handle::current().block_on(async {
@@ -251,11 +252,11 @@ impl Precopy {
             tokio::pin!(stored);
             loop {
                 tokio::select! {
-                    // When another arm ends the wait, the target's answer is never asked for again.
+                    // Cancel-safe: if another arm ends the wait, the acknowledgment is no longer needed.
                     stored = &mut stored => break stored.map(Some),
                     () = past(late_at) => break Ok(None),
-                    () = self.cancel.cancelled() => bail!("no longer wanted"),
-                    // The wait for the target goes on after this.
+                    () = self.cancel.cancelled() => bail!("transfer canceled"),
+                    // The loop keeps waiting for the target after this arm.
                     changed = assignment.changed() => {
                         changed?;
                         if is_urgent(&self.source, self.number()) {
@@ -266,11 +267,11 @@ impl Precopy {
             }
         })?;
         let Some(stored) = stored else { return Ok(false) };
-        ensure!(stored.round == number, "the target says it has round {}, not {number}", stored.round);
+        ensure!(stored.round == number, "the target acknowledged round {}, expected {number}", stored.round);
         Ok(true)
     }
 
-    /// Waits for a while. A change of the assignment ends the wait.
+    /// Sleeps for `pause`, or until this node's assignment changes.
     fn rest(&self, pause: Duration) -> Result<()> {
         if pause.is_zero() {
             return Ok(());
@@ -278,15 +279,15 @@ impl Precopy {
         let mut assignment = self.source.node.watch_assignment();
         Handle::current().block_on(async {
             tokio::select! {
-                // Nothing is lost when one of these is faster than the others.
+                // All arms are cancel-safe.
                 () = tokio::time::sleep(pause) => Ok(()),
                 _ = assignment.changed() => Ok(()),
-                () = self.cancel.cancelled() => bail!("no longer wanted"),
+                () = self.cancel.cancelled() => bail!("transfer canceled"),
             }
         })
     }
 
-    /// Whether the log allows the task to be frozen now.
+    /// Returns whether the assignment allows the task to be frozen now.
     fn leave(&self) -> Leave {
         match wanted(&self.source, self.number()) {
             Freeze::WhenReady => Leave::WhenReady,
@@ -315,14 +316,14 @@ async fn past(at: Option<Instant>) {
     }
 }
 
-/// What the log says about freezing the task.
+/// Returns the assignment's freeze instruction for a migration.
 fn wanted(source: &Source, migration: Option<MigrationId>) -> Freeze {
     let assignment = source.node.assignment();
     let migration = migration.and_then(|id| assignment.migrations.get(&id));
     migration.map_or(Freeze::WhenReady, |migration| migration.freeze)
 }
 
-/// Whether the log wants the task frozen at once. Then no round is worth finishing.
+/// Returns whether the assignment demands an immediate freeze, in which case the current round is cut short.
 fn is_urgent(source: &Source, migration: Option<MigrationId>) -> bool {
     wanted(source, migration) == Freeze::Now
 }

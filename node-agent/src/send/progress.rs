@@ -1,4 +1,4 @@
-//! Reports how far a transfer has come.
+//! Reports the progress of an outgoing migration.
 
 use crate::transfer::{Outbox, Transfers, Watched};
 use agent_core::converge::Decision;
@@ -6,10 +6,10 @@ use dray_model::ids::MigrationId;
 use dray_model::migration::Progress;
 use std::time::Duration;
 
-/// Reports on one migration. When this is dropped, the migration counts as over.
+/// Publishes the progress of one migration, and removes the entry when dropped.
 pub(super) struct Reporter {
     transfers: Transfers,
-    /// There is none if a checkpoint is taken: nobody watches that.
+    /// `None` when taking a checkpoint, which has no progress reporting.
     migration: Option<MigrationId>,
     outbox: Outbox,
 }
@@ -19,7 +19,7 @@ impl Reporter {
         Reporter { transfers: transfers.clone(), migration, outbox: outbox.clone() }
     }
 
-    /// Reports what was decided about the next round.
+    /// Publishes the progress and the estimates behind a pre-copy decision.
     pub(super) fn decided(&self, decision: &Decision, round: u32, remaining_bytes: u64) {
         let estimate = decision.estimate;
         let decided = Progress {

@@ -1,12 +1,13 @@
-//! Sends a container: copies it while it runs, freezes it, has CRIU dump it, and sends what is left to the target.
+//! Drives an outgoing transfer: pre-copies a running container, freezes it, dumps it with CRIU, and sends the
+//! remaining state.
 //!
 //! ```text
-//! preflight -> stream open -> pre-copy -> CRIU started -> [ frozen, shielded, held ] -> dumped -> sent -> (the log decides)
-//!     '------------ runs -------------------------------'   '-------------- frozen ---------------------> kill or thaw
+//! preflight -> stream open -> pre-copy -> CRIU started -> [ frozen, isolated, held ] -> dumped -> sent
+//!     '------------ running ----------------------------'   '--- frozen until commit (kill) or abort (thaw) --->
 //! ```
 //!
-//! Before the freeze nothing has happened to the container, and whatever fails leaves it as it was. After the freeze
-//! only [`thaw::thaw`] lets the container run again, and only [`super::kill`] ends it. Both follow the log.
+//! A failure before the freeze leaves the container unchanged. After the freeze, only [`thaw::thaw`] resumes
+//! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
 
 use super::freeze::{Attempt, Dumped, Dumping, Left, NotDumped};
 use super::memory::Memory;
@@ -37,27 +38,26 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How often the freeze is tried again if a connection was half made at that moment.
+/// Maximum number of freeze retries after a transient blocker, such as a TCP handshake in progress.
 const BUSY_TRIES: u32 = 24;
-/// During so many of these tries a datagram that the container hasn't read counts, too. After that CRIU may lose it,
-/// as networks do.
+/// Number of freeze attempts that are also retried for an unread UDP datagram. Later attempts let CRIU drop
+/// it, as a network might.
 const STRICT_TRIES: u32 = 6;
-/// How long before a repeated freeze new packets are kept back, so that the container has accepted all connections by
-/// then.
+/// How long before a retried freeze to start buffering incoming packets, so that the container can accept all
+/// pending connections.
 const SETTLE: Duration = Duration::from_millis(3);
-/// The pause before the first repeated freeze. Each of the next three is twice as long as the one before.
+/// Delay before the first freeze retry. Doubles for each of the next three retries.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
-/// What is asked of a transfer, be it a move or a checkpoint.
+/// The parameters of a transfer, for either a migration or a checkpoint.
 #[derive(Debug, Clone)]
 pub(super) struct Order {
     pub(super) terms: Terms,
-    /// The task's address.
     pub(super) ip: Ipv4Addr,
     pub(super) deadline_ms: Option<u64>,
-    /// Where the container goes: another node, or this one if a checkpoint is taken.
+    /// The destination node: the migration target, or this node for a checkpoint.
     pub(super) to: NodeName,
-    /// What was agreed with the target. There is none if a checkpoint is taken.
+    /// The migration, or `None` when taking a checkpoint.
     pub(super) migration: Option<MigrationAssignment>,
 }
 
@@ -73,11 +73,11 @@ impl Order {
     }
 }
 
-/// Why a container could not be sent, and how it was left.
+/// Why a transfer failed, and whether the container was left frozen.
 pub(super) struct Failure {
     pub(super) cause: anyhow::Error,
     pub(super) frozen: bool,
-    /// What was measured before the failure.
+    /// Statistics collected before the failure.
     pub(super) figures: Figures,
 }
 
@@ -86,18 +86,18 @@ impl Failure {
         Failure { cause, frozen, figures: Figures::default() }
     }
 
-    /// Adds the figures of the copying.
+    /// Adds the pre-copy statistics to the failure.
     fn after(self, copied: &Copied) -> Failure {
         Failure { figures: copied.figures(Figures::default()), ..self }
     }
 }
 
-/// A failure that leaves the container running.
+/// Wraps an error that leaves the container running.
 pub(super) fn runs(cause: anyhow::Error) -> Failure {
     Failure::new(cause, false)
 }
 
-/// Sends a container to the target of a migration. If all goes well, the container is left frozen.
+/// Sends a container to a migration's target. On success, the container is left frozen.
 pub(crate) async fn send(
     source: &Source,
     id: &InstanceId,
@@ -107,7 +107,7 @@ pub(crate) async fn send(
     match try_send(source, id, migration, cancel).await {
         Ok(figures) => Event::Sent { figures },
         Err(Failure { cause, frozen, figures }) => {
-            tracing::warn!(instance = %id, frozen, "send the container: {cause:#}");
+            tracing::warn!(instance = %id, frozen, "failed to send container: {cause:#}");
             if !frozen {
                 unthrottle(source, id).await;
             }
@@ -116,11 +116,11 @@ pub(crate) async fn send(
     }
 }
 
-/// Gives a container that runs on all of its processor time back, if it was slowed down.
+/// Restores the CPU quota of a container that keeps running, if it was throttled.
 pub(super) async fn unthrottle(source: &Source, id: &InstanceId) {
     let name = id.clone();
     if let Err(error) = source.machine.blocking(move |machine| lift_throttle(machine, &name)).await {
-        tracing::error!(instance = %id, "give the container its processor time back: {error:#}");
+        tracing::error!(instance = %id, "failed to restore the container's CPU quota: {error:#}");
     }
 }
 
@@ -143,7 +143,7 @@ async fn try_send(
     sent
 }
 
-/// Looks whether a container can be moved, and makes room for its dump.
+/// Checks that a container can be migrated, and prepares its dump directories.
 pub(super) async fn find(source: &Source, id: &InstanceId, terms: Terms) -> Result<Subject> {
     let id = id.clone();
     source
@@ -153,31 +153,32 @@ pub(super) async fn find(source: &Source, id: &InstanceId, terms: Terms) -> Resu
             if terms.verify == Verification::Contents {
                 subject.require_checksums();
             }
-            // Before the free room is measured: an earlier dump may have left files there.
+            // Clear leftovers of an earlier dump before the free space is measured.
             subject.clear_dumps()?;
             subject.check(machine, terms)?;
             lift_throttle(machine, &id)?;
-            // Each round flushes the volumes, which would go at the limited rate and can't be cancelled.
+            // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
+            // canceled.
             lift_io_limits(machine, &id);
             Ok(subject)
         })
         .await
 }
 
-/// The figures of the copying while the container runs.
+/// Statistics of the pre-copy phase.
 struct Copied {
     rounds: Vec<Round>,
     throttle_percent: u32,
 }
 
 impl Copied {
-    /// Adds these figures to others.
+    /// Returns `figures` with the pre-copy statistics filled in.
     fn figures(&self, figures: Figures) -> Figures {
         Figures { rounds: self.rounds.clone(), throttle_percent: self.throttle_percent, ..figures }
     }
 }
 
-/// A transfer under way: the container, and the stream that takes it.
+/// An outgoing transfer in progress: the task and the stream that it is sent to.
 pub(super) struct Sending<'a> {
     pub(super) source: &'a Source,
     pub(super) id: &'a InstanceId,
@@ -198,7 +199,7 @@ impl Sending<'_> {
         Ok(copied.figures(figures))
     }
 
-    /// Copies the container while it runs. This can be cancelled at any moment. The figures are returned also if it
+    /// Runs the pre-copy phase, which can be canceled at any time. Returns the statistics even if pre-copy
     /// fails.
     async fn copy(&self, throttle: &Throttle) -> Result<(Result<Left>, Copied)> {
         let outbox = &self.stream.outbox;
@@ -253,12 +254,13 @@ impl Sending<'_> {
         copied.await
     }
 
-    /// A checkpoint keeps no connections, and a node may be told to accept losses.
+    /// Returns whether the freeze must wait for closed sockets to finish sending. Not for checkpoints, which
+    /// keep no connections, nor on nodes configured to accept such losses.
     fn delivers(&self) -> bool {
         self.order.migration.is_some() && self.source.machine.config.migration.verify != Verify::Security
     }
 
-    /// Decides how many connections the transfer may open.
+    /// Determines how many parallel connections the transfer may open.
     fn connections(&self) -> Connections {
         let config = self.source.machine.config.migration;
         let is_limited = config.bandwidth.is_some()
@@ -267,9 +269,9 @@ impl Sending<'_> {
         Connections::new(self.source.machine.about.capabilities.cpus, config.connections, is_limited)
     }
 
-    /// Freezes the container and has CRIU dump it. This isn't interrupted when the transfer is cancelled, because
-    /// CRIU must let go by itself. CRIU can't dump a connection that is half made. That lasts only a moment: the
-    /// container runs on for a little, and is frozen again.
+    /// Freezes the container and dumps it with CRIU. Cancellation doesn't interrupt this call, because CRIU
+    /// must release the task itself. CRIU can't dump a connection in mid-handshake, so in that case the
+    /// container is briefly resumed and frozen again.
     async fn freeze(&self, mut left: Left, throttle: &Throttle) -> Result<Dumped, Failure> {
         let (source, ip) = (self.source, self.order.ip);
         let mut tries = 0;
@@ -289,7 +291,7 @@ impl Sending<'_> {
                 Err(not_dumped) => not_dumped,
             };
             let Some((packets, kept)) = again else { return Err(Failure::new(cause, frozen)) };
-            tracing::info!(instance = %self.id, tries, "freeze the container again, because the moment was bad: {cause:#}");
+            tracing::info!(instance = %self.id, tries, "retrying freeze after a transient blocker: {cause:#}");
             let let_go = thaw::let_go(source, self.id, ip, packets).await;
             let_go.map_err(|cause| Failure::new(cause, frozen))?;
             if tries == BUSY_TRIES || self.cancel.is_cancelled() {
@@ -301,7 +303,7 @@ impl Sending<'_> {
         }
     }
 
-    /// Sends what is left after the dump.
+    /// Sends the state that remains after the dump.
     async fn carry(&self, dumped: Dumped) -> Result<Figures> {
         let node = &self.source.machine.config.name;
         let carry = async {
@@ -311,15 +313,15 @@ impl Sending<'_> {
             anyhow::Ok(figures)
         };
         tokio::select! {
-            // The stream is dropped with this transfer, and that ends the target's part, too.
-            carried = carry => carried.context("send what is left"),
-            () = self.cancel.cancelled() => Err(anyhow!("no longer wanted")),
+            // The stream is dropped with this transfer, which also ends the target's side.
+            carried = carry => carried.context("failed to send the final state"),
+            () = self.cancel.cancelled() => Err(anyhow!("transfer canceled")),
         }
     }
 }
 
-/// Chooses how this node finds changed memory. `None` means that CRIU's images have all memory. The terms only say
-/// whether the target takes memory page by page. How the source finds the pages is its own business.
+/// Selects the dirty page tracking engine, or `None` if the CRIU images contain all memory. The migration
+/// parameters only determine whether memory is sent as pages; the source picks the tracking method itself.
 fn engine(terms: Terms) -> Option<Engine> {
     use dray_model::migration::Engine as Agreed;
     match terms.engine {

@@ -1,4 +1,4 @@
-//! The stream to the target, and the answers of the target.
+//! The migration stream to the target, and the target's responses.
 
 use super::subject::Subject;
 use super::{Source, version};
@@ -27,29 +27,29 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// How long to wait until the target has heard why the transfer has failed.
+/// How long to wait for the target to acknowledge a failure report.
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A stream that the target has agreed to. It is cut when the last clone is dropped.
+/// A migration stream that the target has accepted. Closed when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct Stream {
-    /// Takes everything for the target.
+    /// Queue of outgoing data.
     pub(super) outbox: Outbox,
-    /// The version of the transfer protocol that both sides speak.
+    /// The negotiated transfer protocol version.
     version: u32,
     answers: Arc<Mutex<Answers>>,
     lanes: Arc<Mutex<Vec<Lane>>>,
-    /// Why the target has ended the stream, if it has.
+    /// The error with which the target closed the stream, if any.
     ended: Arc<OnceLock<String>>,
 }
 
-/// The messages of a checkpoint, which are to be written to a file.
+/// The stream of messages to write to a checkpoint file.
 pub(super) type Messages = Pin<Box<dyn futures::Stream<Item = MigrateRequest> + Send>>;
 
-/// The answers of the target. When a checkpoint is taken, they come from whoever writes the file.
+/// Responses from the target, or from the file writer when taking a checkpoint.
 type Answers = Pin<Box<dyn futures::Stream<Item = Result<MigrateResponse, Status>> + Send>>;
 
-/// A further connection. It carries memory while the task runs.
+/// An additional connection that carries memory during pre-copy.
 struct Lane {
     items: mpsc::Sender<Item>,
     answers: Streaming<MigrateResponse>,
@@ -72,8 +72,8 @@ fn first(migration: &MigrationAssignment, needs: Vec<u8>, version: u32) -> Migra
 }
 
 impl Stream {
-    /// Agrees with the target of a migration on a version of the protocol, and opens a stream. An error if there is no such
-    /// version, or if the target isn't prepared.
+    /// Negotiates a protocol version with the migration target and opens the stream. Fails if there is no
+    /// common version or the target is not prepared.
     pub(super) async fn open(
         source: &Source,
         migration: &MigrationAssignment,
@@ -94,14 +94,15 @@ impl Stream {
         Ok(Stream::with(outbox, version, Box::pin(answers.into_inner())))
     }
 
-    /// Makes a stream for a checkpoint. The caller writes the messages to a file, and answers them as a target would.
+    /// Creates a local stream for a checkpoint. The caller writes the messages to a file and responds as a
+    /// target would.
     pub(super) fn here(
         cancel: &CancellationToken,
     ) -> (Stream, Messages, mpsc::Sender<Result<MigrateResponse, Status>>) {
         let first = MigrateRequest { message: Some(Message::Freezing(MigrateFreezing {})) };
         let (outbox, messages) = Outbox::here(first, cancel);
         let (answer, answers) = mpsc::channel(4);
-        // The first message only fills the place of a migration's start.
+        // The first message is only a placeholder for a migration's start message.
         let messages = Box::pin(messages.skip(1));
         let answers = Box::pin(ReceiverStream::new(answers));
         (Stream::with(outbox, crate::transfer::versions().newest, answers), messages, answer)
@@ -117,7 +118,7 @@ impl Stream {
         }
     }
 
-    /// Opens a further connection, over which memory can go.
+    /// Opens an additional parallel memory stream.
     pub(super) async fn widen(&self, machine: &Machine, migration: &MigrationAssignment) -> Result<()> {
         let (items, messages) = self.outbox.lane(first(migration, Vec::new(), self.version));
         let answers = PeerClient::new(channel(machine, migration)?).migrate_lane(messages).await;
@@ -127,57 +128,57 @@ impl Stream {
         Ok(())
     }
 
-    /// Waits until the target has stored everything that went over the further connections. Only after that anything
-    /// more may be sent about the same pages.
+    /// Waits until the target has stored everything sent on the parallel memory streams. Further updates to
+    /// the same pages may be sent only after this returns.
     pub(super) async fn flush(&self, number: u32) -> Result<()> {
         let mut lanes = self.lanes.lock().await;
         for lane in lanes.iter() {
-            lane.items.send(Item::Round { number }).await.ok().context("the target closed a connection")?;
+            lane.items.send(Item::Round { number }).await.ok().context("the target closed a memory stream")?;
         }
         for lane in lanes.iter_mut() {
             let answer = lane
                 .answers
                 .message()
                 .await
-                .map_err(|status| anyhow!("the target: {}", of_agent(&status)))?;
+                .map_err(|status| anyhow!("memory stream failed on the target: {}", of_agent(&status)))?;
             let answer = answer.and_then(|answer| answer.message);
             let stored = matches!(&answer, Some(Answer::Stored(stored)) if stored.round == number);
-            ensure!(stored, "the target answers {answer:?} on a further connection");
+            ensure!(stored, "unexpected response from the target on a memory stream: {answer:?}");
         }
         self.outbox.begin_round();
         Ok(())
     }
 
-    /// Closes the further connections. Everything goes over the first one from now on, in order. [`Stream::flush`]
-    /// must come before.
+    /// Closes the parallel memory streams, so that all further data is sent in order on the main connection.
+    /// Call [`Stream::flush`] first.
     pub(super) async fn narrow(&self) {
         self.outbox.close_lanes();
         self.lanes.lock().await.clear();
     }
 
-    /// Waits until the target has stored a round.
+    /// Waits until the target acknowledges a pre-copy round.
     pub(super) async fn stored(&self) -> Result<MigrateStored> {
         match self.answer().await? {
             Answer::Stored(stored) => Ok(stored),
-            Answer::Received(_) | Answer::Poised(_) => Err(anyhow!("the target answers what wasn't asked")),
+            Answer::Received(_) | Answer::Poised(_) => Err(anyhow!("unexpected response from the target while waiting for a round acknowledgment")),
         }
     }
 
-    /// Tells the target that the task is about to be frozen, and waits until the target is ready for that.
+    /// Notifies the target that the task is about to be frozen, and waits until the target is ready.
     pub(super) async fn poise(self) -> Result<()> {
         self.outbox.announce(Item::Freezing).await?;
         while !matches!(self.answer().await?, Answer::Poised(_)) {}
         Ok(())
     }
 
-    /// Waits until the target says that it has everything.
+    /// Waits until the target confirms that it has received everything.
     pub(super) async fn received(&self) -> Result<()> {
         while !matches!(self.answer().await?, Answer::Received(_)) {}
         Ok(())
     }
 
-    /// Tells the target why the transfer has failed, and waits until it has heard that, so that both sides give the
-    /// same reason. If the target has failed first, its reason is returned.
+    /// Sends the failure reason to the target and waits for its acknowledgment, so that both sides report the
+    /// same reason. If the target failed first, returns the target's reason.
     pub(super) async fn fail(&self, reason: String) -> Option<String> {
         let heard = async {
             self.outbox.fail(reason.clone()).await;
@@ -190,7 +191,7 @@ impl Stream {
                 }
             }
         };
-        // If the target is gone, it needs no reason.
+        // A timeout is ignored, since the target may be gone.
         let heard = timeout(FAILURE_TIMEOUT, heard).await.ok().flatten().filter(|other| *other != reason);
         self.ended.get().cloned().or(heard)
     }
@@ -198,7 +199,7 @@ impl Stream {
     async fn answer(&self) -> Result<Answer> {
         let answer = self.answers.lock().await.next().await.transpose();
         let answer = answer.map_err(|status| anyhow!("{}", self.ended.get_or_init(|| of_agent(&status))))?;
-        let answer = answer.context("the target closed the stream before everything had arrived")?;
-        answer.message.context("the target answers in a way that this version doesn't know")
+        let answer = answer.context("the target closed the stream before the transfer completed")?;
+        answer.message.context("the target sent a response that this agent version does not support")
     }
 }

@@ -1,4 +1,4 @@
-//! Looks at a container that is to be moved, before anything is done to it.
+//! Inspects a task's containers before a migration or checkpoint touches them.
 
 use crate::instance::{
     Demand, Member, active, criu_logs, disk_bytes, dump_dir, dump_room, fresh_dir, runtime_id, written_bytes,
@@ -17,25 +17,25 @@ use dray_model::migration::{Engine, Terms};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-/// About how many bytes CRIU writes for each process beside its memory: for its mappings, its descriptors, and
-/// changed pages of files.
+/// Approximate bytes that CRIU writes per process in addition to its memory: mappings, file descriptors and
+/// dirty file-backed pages.
 const PROCESS_BYTES: u64 = 256 << 10;
 
-/// A running container, and how CRIU would dump it.
+/// A running container to be dumped, with its CRIU options and inspection report.
 #[derive(Debug, Clone)]
 pub(crate) struct Subject {
     pub(crate) container: Container,
     pub(crate) state: State,
     pub(crate) spec: DumpSpec,
-    /// What was found out about the container and its companions.
+    /// Inspection results for the container and its sidecars.
     pub(crate) report: Report,
     pub(super) member: Member,
-    /// The task's other containers, if this is the main one.
+    /// The task's other containers. Empty unless this is the main container.
     pub(super) companions: Vec<Subject>,
 }
 
 impl Subject {
-    /// Looks at an instance. Nothing is changed.
+    /// Inspects an instance without modifying it.
     pub(crate) fn find(machine: &Machine, id: &InstanceId) -> Result<Subject> {
         let members = active(machine, id)?;
         let mut main = Subject::find_one(machine, &members[0])?;
@@ -59,12 +59,12 @@ impl Subject {
         Ok(main)
     }
 
-    /// This container and its companions.
+    /// Iterates over this container and its sidecars.
     pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = &Subject> {
         [self].into_iter().chain(&self.companions)
     }
 
-    /// A pipe or a deleted file that two of the containers have open.
+    /// Returns a blocker if two of the task's containers have the same pipe or deleted file open.
     pub(super) fn open_twice(&self) -> Result<Option<Blocker>> {
         if self.companions.is_empty() {
             return Ok(None);
@@ -72,35 +72,35 @@ impl Subject {
         Ok(open_twice(self.all().map(|one| &one.spec.freezer))?)
     }
 
-    /// Whether a Unix socket connects two of the containers.
+    /// Returns whether a Unix socket connects two of the task's containers.
     pub(super) fn is_connected_within(&self) -> Result<bool> {
         Ok(!self.companions.is_empty()
             && are_connected(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
     }
 
-    /// Has the dumps include checksums of all memory.
+    /// Makes the dumps include checksums of all memory.
     pub(super) fn require_checksums(&mut self) {
         self.spec.checksums = true;
         self.companions.iter_mut().for_each(Subject::require_checksums);
     }
 
-    /// Makes empty directories for the dumps.
+    /// Creates an empty dump directory for each container.
     pub(super) fn clear_dumps(&self) -> Result<()> {
         self.all().try_for_each(|one| fresh_dir(&one.spec.images))
     }
 
     fn pid_namespace(&self) -> Result<u64> {
         Ok(std::fs::metadata(format!("/proc/{}/ns/pid", self.spec.init))
-            .context("look at a pid namespace")?
+            .context("failed to stat the container's PID namespace")?
             .ino())
     }
 
     fn find_one(machine: &Machine, id: &Member) -> Result<Subject> {
         let name = runtime_id(id);
         let Adopted::Live(container, state) = machine.runtime.adopt(&name)? else {
-            return Err(anyhow!("the container isn't running"));
+            return Err(anyhow!("the container is not running"));
         };
-        let init = state.init.context("the container has no init")?.pid;
+        let init = state.init.context("the container has no init process")?.pid;
         let cgroup = machine.cgroups.instance(&name);
         let (logs, log_level) = criu_logs(machine, id)?;
         let spec = DumpSpec {
@@ -118,7 +118,7 @@ impl Subject {
         Ok(Subject { container, state: *state, spec, report, member: id.clone(), companions: Vec::new() })
     }
 
-    /// What a target must have for the container.
+    /// Computes the requirements that a target node must meet to run the task.
     pub(crate) fn demand(&self, machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Demand> {
         let disk_bytes = disk_bytes(machine, id)?;
         let needs = Needs::of(&self.report, &self.spec.mounts, disk_bytes, &machine.about.capabilities.criu);
@@ -133,7 +133,8 @@ impl Subject {
         Ok(Demand { needs, written_bytes })
     }
 
-    /// How much memory the files in the container's tmpfs mounts take. A mount that can't be read fails the move later.
+    /// Returns the memory used by files in the container's tmpfs mounts. Unreadable mounts are skipped here
+    /// and fail the migration later.
     fn tmpfs_bytes(&self) -> u64 {
         let root = PathBuf::from(format!("/proc/{}/root", self.spec.init));
         let mounts = self.state.externals.iter().filter(|external| external.backing == Backing::Tmpfs);
@@ -141,24 +142,24 @@ impl Subject {
         pending.fold(0, |sum, pending| sum.saturating_add(pending.send_bytes))
     }
 
-    /// An error if the container can't be moved. It names every reason.
+    /// Fails, listing every blocker, if the task can't be migrated.
     pub(super) fn check(&self, machine: &Machine, terms: Terms) -> Result<()> {
         refuse(&self.blockers(machine, terms)?)
     }
 
-    /// Whether one quick look finds nothing that has come in the way during the copy.
+    /// Returns whether a quick inspection finds no blocker that appeared during pre-copy.
     pub(super) fn seems_movable(&self) -> bool {
         self.all().all(|Subject { spec, .. }| {
             glance(spec.init, &spec.freezer, &spec.mounts).is_ok_and(|report| report.blockers.is_empty())
         })
     }
 
-    /// An error if something has come in the way during the copy, and lasts.
+    /// Fails if a blocker appeared during pre-copy and persists.
     pub(super) fn check_again(&self) -> Result<()> {
         self.check_each(|spec| Ok(confirm(spec.init, &spec.freezer, &spec.mounts)?.blockers))
     }
 
-    /// An error if the containers were frozen at a moment at which they must not be dumped.
+    /// Fails if the containers were frozen in a transient state that must not be dumped.
     pub(super) fn check_frozen(&self) -> Result<()> {
         self.check_each(|spec| Ok(inspect_frozen(spec.init, &spec.freezer)?.into_iter().collect()))
     }
@@ -169,7 +170,7 @@ impl Subject {
         })
     }
 
-    /// All reasons on this node why the container can't be moved.
+    /// Returns all source-side blockers that prevent migrating the task.
     pub(crate) fn blockers(&self, machine: &Machine, terms: Terms) -> Result<Vec<Blocker>> {
         let (needed, available) = (checkpoint_bytes(&self.report, terms.engine), dump_room(machine)?);
         let no_room = (needed > available).then_some(Blocker::NoRoomHere { needed, available });
@@ -177,15 +178,15 @@ impl Subject {
     }
 }
 
-/// An error that names every obstacle, if there is one.
+/// Returns an error that lists all blockers, if there are any.
 fn refuse(blockers: &[Blocker]) -> Result<()> {
     let blockers: Vec<_> = blockers.iter().map(ToString::to_string).collect();
-    ensure!(blockers.is_empty(), "it can't be moved: {}", blockers.join("; "));
+    ensure!(blockers.is_empty(), "task cannot be migrated: {}", blockers.join("; "));
     Ok(())
 }
 
-/// About how many bytes CRIU will write for a task: the memory that isn't sent page by page, and something for each
-/// process.
+/// Estimates the size of a task's CRIU images: the memory that is not sent as pages, plus a per-process
+/// overhead.
 fn checkpoint_bytes(report: &Report, engine: Engine) -> u64 {
     let memory = match engine {
         Engine::WriteProtect | Engine::SoftDirty => report.huge_bytes,

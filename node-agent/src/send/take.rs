@@ -1,4 +1,4 @@
-//! Takes a checkpoint. This is the first half of a move, but everything goes to a file on this node.
+//! Takes a checkpoint by running the source side of a migration with a local file as the destination.
 
 use super::sending::{Failure, Order, Sending, find, runs, unthrottle};
 use super::stream::{Messages, Stream};
@@ -25,8 +25,8 @@ use tonic::Status;
 
 type Answer = mpsc::Sender<Result<MigrateResponse, Status>>;
 
-/// Takes a checkpoint. Afterwards the container runs as before. It is left frozen if it is to stop, or if it can't be
-/// thawed.
+/// Takes a checkpoint and resumes the container. The container stays frozen if it is to be stopped
+/// afterwards, or if thawing fails.
 pub(crate) async fn take(
     source: &Source,
     id: &InstanceId,
@@ -38,7 +38,7 @@ pub(crate) async fn take(
     match taking.take().await {
         Ok(event) => event,
         Err(Failure { cause, frozen, .. }) => {
-            tracing::warn!(instance = %id, checkpoint = %order.checkpoint, frozen, "take a checkpoint: {cause:#}");
+            tracing::warn!(instance = %id, checkpoint = %order.checkpoint, frozen, "failed to take checkpoint: {cause:#}");
             if !frozen {
                 unthrottle(source, id).await;
             }
@@ -59,7 +59,7 @@ struct Taking<'a> {
 impl Taking<'_> {
     async fn take(&self) -> Result<Event, Failure> {
         let Duty::Take { leave_running, terms, deadline_ms, .. } = self.order.duty else {
-            return Err(runs(anyhow!("this node isn't asked to take the checkpoint")));
+            return Err(runs(anyhow!("this node is not assigned to take the checkpoint")));
         };
         let subject = find(self.source, self.id, terms).await.map_err(runs)?;
         let writer = self.open(&subject, terms).await.map_err(runs)?;
@@ -86,18 +86,18 @@ impl Taking<'_> {
             thaw::try_thaw(self.source, self.id).await.map_err(|cause| left(cause, true))?;
         }
         let freeze_us = frozen_us(&figures).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
-        let written = async { writing.await.context("a worker panicked")? };
+        let written = async { writing.await.context("worker thread panicked")? };
         let writer = written.await.map_err(|cause| left(cause, !leave_running))?;
         let finished = self.finish(writer, &figures, freeze_us).await;
         let (file, figures) = finished.map_err(|cause| left(cause, !leave_running))?;
         Ok(Event::Captured { file, figures, frozen: !leave_running })
     }
 
-    /// Begins the checkpoint's file.
+    /// Creates the checkpoint file and writes its header.
     async fn open(&self, subject: &Subject, terms: Terms) -> Result<Writer> {
         let base = match &self.order.subject.base {
             Some(base) => {
-                chain(&self.source.checkpoints, base).await.with_context(|| format!("build on {base}"))?
+                chain(&self.source.checkpoints, base).await.with_context(|| format!("failed to load base checkpoint {base}"))?
             }
             None => Vec::new(),
         };
@@ -116,7 +116,7 @@ impl Taking<'_> {
         self.source.machine.blocking(move |_| begin(&path, &header, &base)).await
     }
 
-    /// Completes the file, brings it to the disk, and gives it its name.
+    /// Completes the checkpoint file, syncs it to disk and renames it to its final name.
     async fn finish(
         &self,
         writer: Writer,
@@ -150,16 +150,17 @@ fn begin(path: &Path, header: &Header, base: &[PathBuf]) -> Result<Writer> {
     Writer::create(path, header, base.as_mut())
 }
 
-/// When the container was frozen, in Unix µs.
+/// Returns when the container was frozen, in Unix µs.
 fn frozen_us(figures: &Figures) -> Option<u64> {
     figures.steps.iter().find(|step| step.name == "freeze").map(|step| step.began_us)
 }
 
-/// Writes all messages to the file, and answers them as a target does. An error is told to the sending side.
+/// Writes all messages to the checkpoint file and acknowledges them as a target would. Errors are also sent
+/// to the sending side.
 fn write(mut writer: Writer, mut messages: Messages, answer: &Answer) -> Result<Writer> {
     let runtime = Handle::current();
     let done = write_all(&mut writer, &mut messages, &|said| {
-        // If the sending side has given up, it needs no answer.
+        // The send fails only if the sending side has already aborted.
         let _ = runtime.block_on(answer.send(Ok(MigrateResponse { message: Some(said) })));
     });
     if let Err(error) = &done {
@@ -175,7 +176,7 @@ fn write_all(
 ) -> Result<()> {
     let runtime = Handle::current();
     loop {
-        let request = runtime.block_on(messages.next()).context("no longer wanted")?;
+        let request = runtime.block_on(messages.next()).context("checkpoint canceled")?;
         let message = request.message.clone();
         if let Some(Message::Failure(failure)) = message {
             bail!(failure);

@@ -1,4 +1,4 @@
-//! Lets a frozen container run as before.
+//! Resumes a frozen container on the source node.
 
 use super::frozen;
 use super::{Source, lift_throttle};
@@ -15,28 +15,28 @@ use dray_model::ids::InstanceId;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-/// How long a CRIU of an earlier agent may take to let go of a container.
+/// Timeout for a CRIU process started by a previous agent to detach from a container.
 const CRIU_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the kernel may take to freeze all processes of a container.
+/// Timeout for the kernel to freeze all processes of a container.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a thaw that has failed is tried again.
+/// Delay before retrying a failed thaw.
 const THAW_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Lets a frozen container run as before, and tells what came of it.
+/// Thaws a frozen container and returns the outcome as an event.
 pub(crate) async fn thaw(source: &Source, id: &InstanceId) -> Event {
     match try_thaw(source, id).await {
         Ok(()) => Event::Thawed,
-        // Nothing is lost: the container is frozen as before.
+        // Nothing is lost: the container stays frozen.
         Err(error) => {
-            tracing::error!(instance = %id, "thaw the container: {error:#}");
+            tracing::error!(instance = %id, "failed to thaw container: {error:#}");
             tokio::time::sleep(THAW_RETRY_PAUSE).await;
             Event::ThawFailed { message: format!("{error:#}") }
         }
     }
 }
 
-/// Lets a frozen container run as before, after a move was aborted or a checkpoint was taken. If this fails, the
-/// container is frozen as before.
+/// Thaws a container after an aborted migration or a completed checkpoint. On failure, the container stays
+/// frozen.
 pub(crate) async fn try_thaw(source: &Source, id: &InstanceId) -> Result<()> {
     let task = source.node.task(id)?;
     let frozen = source.frozen.take(id);
@@ -48,8 +48,8 @@ pub(crate) async fn try_thaw(source: &Source, id: &InstanceId) -> Result<()> {
     let_go(source, id, task.ip, packets).await
 }
 
-/// Thaws a container that no CRIU holds any more, and delivers the packets that were kept for it. Only the node that
-/// owns the task may do this. If it fails, the container is frozen as before.
+/// Thaws a container that CRIU no longer holds and delivers its buffered packets. Only the node that owns the
+/// task may call this. On failure, the container stays frozen.
 pub(crate) async fn let_go(
     source: &Source,
     id: &InstanceId,
@@ -64,17 +64,18 @@ pub(crate) async fn let_go(
     network.lower_shield(&name, ip).await?;
     let instance = id.clone();
     source.machine.blocking(move |machine| resume(machine, &instance)).await?;
-    // The container runs now. Whatever fails from here on is no reason to end it.
+    // The container is running now, so later failures are only logged.
     if let Some(packets) = packets
         && let Err(error) = network.release_to_instance(packets, &name).await
     {
-        tracing::warn!(instance = %id, "deliver the packets that were kept: {error}");
+        tracing::warn!(instance = %id, "failed to deliver buffered packets: {error}");
     }
     forget_dump(&source.machine, id).await;
     Ok(())
 }
 
-/// The main container is thawed last: as long as it is frozen, the next agent thaws all of them.
+/// Thaws all containers of an instance. The main container goes last: while it is frozen, a restarted agent
+/// thaws all of them.
 pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active(machine, id)?.iter().skip(1) {
         if let Adopted::Live(container, _) = machine.runtime.adopt(&runtime_id(member))? {
@@ -85,8 +86,8 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     Ok(())
 }
 
-/// Makes a frozen container ready to run: nobody traces it, its connections work, and it has all of its processor
-/// time.
+/// Prepares a frozen container to resume: waits for tracers to detach, takes its sockets out of repair mode
+/// and restores its CPU quota.
 fn heal(machine: &Machine, id: &InstanceId) -> Result<()> {
     active(machine, id)?.iter().try_for_each(|member| heal_one(machine, member))?;
     lift_throttle(machine, id)
@@ -97,9 +98,9 @@ fn heal_one(machine: &Machine, id: &Member) -> Result<()> {
     let dir = cgroup.freezer_dir().context("the container's cgroup has no freezer")?;
     let freezer = Freezer::at(dir)?;
     wait_untraced(&freezer, CRIU_LEAVE_TIMEOUT)?;
-    // A CRIU that lets go may leave the container running for a moment.
+    // When CRIU detaches, it may leave the container running for a moment.
     freezer.freeze(FREEZE_TIMEOUT)?;
-    // A CRIU that was killed has left the sockets in repair mode.
+    // A killed CRIU leaves the sockets in repair mode.
     sockets::leave_repair(&freezer)?;
     Ok(())
 }

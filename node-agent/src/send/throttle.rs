@@ -1,7 +1,8 @@
-//! Slows down a task that changes its memory faster than it can be copied.
+//! Throttles the CPU of a task that dirties memory faster than it can be copied.
 //!
-//! Before the task's CPU quota is lowered, the old one is written to a file in the instance's directory. Whoever
-//! finds that file puts the quota back: the end of the copying, a migration that has failed, or the next agent.
+//! Before the CPU quota is lowered, the original quota is saved to a file in the instance's directory. The
+//! quota is restored from that file at the end of pre-copy, after a failed migration, or by a restarted
+//! agent.
 
 use crate::instance::{ContainerName, Member, active, restore_io_limits, runtime_id};
 use crate::machine::Machine;
@@ -13,10 +14,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The shortest time over which the CPU use of a task is measured.
+/// Minimum interval over which a task's CPU usage is measured.
 const SAMPLE: Duration = Duration::from_millis(20);
 
-/// Slows one task down, and ends that.
+/// Applies and lifts CPU throttling for one task.
 #[derive(Debug, Clone)]
 pub(super) struct Throttle(Vec<Quota>);
 
@@ -29,12 +30,12 @@ impl Throttle {
             .map(Throttle)
     }
 
-    /// Gives each container so many thousandths of the CPU time that it has used before.
+    /// Limits each container to `permille` thousandths of its unthrottled CPU usage.
     pub(super) fn apply(&mut self, permille: u32) -> Result<()> {
         self.0.iter_mut().try_for_each(|quota| quota.apply(permille))
     }
 
-    /// Puts the old quotas back, if they were lowered.
+    /// Restores the original CPU quotas, if they were lowered.
     pub(super) fn lift(&self) -> Result<()> {
         self.0.iter().rev().try_for_each(|quota| lift(&quota.file, &quota.cgroup))
     }
@@ -45,9 +46,9 @@ impl Throttle {
 struct Quota {
     file: PathBuf,
     cgroup: Cgroup,
-    /// When the measuring began, and the CPU time that the task had used by then, in µs.
+    /// Start of the measurement, and the container's cumulative CPU time at that point, in µs.
     since: (Instant, u64),
-    /// What the task uses when nobody slows it down, in thousandths of a CPU. Measured when it is first needed.
+    /// Unthrottled CPU usage in millicores. Measured on first use.
     used_millis: Option<u64>,
 }
 
@@ -79,7 +80,8 @@ impl Quota {
     }
 }
 
-/// Puts the CPU quotas and I/O limits of an instance back, if an earlier agent or a failed migration has changed them. Idempotent.
+/// Restores an instance's CPU quotas and I/O limits if a previous agent or a failed migration changed them.
+/// Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
     active(machine, id)?
@@ -88,7 +90,7 @@ pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
         .try_for_each(|id| lift(&file(machine, id), &machine.cgroups.instance(&runtime_id(id))))
 }
 
-/// Whether an instance is slowed down now. Then its old quota is put back later.
+/// Returns whether an instance is throttled, in which case its saved quota will be restored later.
 pub(crate) fn is_throttled(machine: &Machine, id: &InstanceId) -> bool {
     file(machine, id).exists()
 }
@@ -97,20 +99,21 @@ fn file(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.runtime.instance_dir(&runtime_id(id)).join("throttle.json")
 }
 
-/// Writes the old quota to the file. If there is a file, it stays: the present quota may be one that we have set.
+/// Saves the original quota. An existing file is kept, because the current quota may already be a throttled
+/// one.
 fn persist(file: &Path, quota: CpuQuota) -> Result<()> {
     if file.exists() {
         return Ok(());
     }
-    replace_file(file, &serde_json::to_vec(&quota)?).with_context(|| format!("write {}", file.display()))
+    replace_file(file, &serde_json::to_vec(&quota)?).with_context(|| format!("failed to write {}", file.display()))
 }
 
 fn lift(file: &Path, cgroup: &Cgroup) -> Result<()> {
     let bytes = match std::fs::read(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        read => read.with_context(|| format!("read {}", file.display()))?,
+        read => read.with_context(|| format!("failed to read {}", file.display()))?,
     };
-    let quota = serde_json::from_slice(&bytes).with_context(|| format!("understand {}", file.display()))?;
-    cgroup.set_cpu_quota(quota).context("put the CPU quota back")?;
-    std::fs::remove_file(file).with_context(|| format!("remove {}", file.display()))
+    let quota = serde_json::from_slice(&bytes).with_context(|| format!("failed to parse {}", file.display()))?;
+    cgroup.set_cpu_quota(quota).context("failed to restore the CPU quota")?;
+    std::fs::remove_file(file).with_context(|| format!("failed to remove {}", file.display()))
 }

@@ -1,4 +1,4 @@
-//! Sends the files that a task takes along, tree by tree and round by round.
+//! Sends a migrating task's file trees, round by round.
 
 use super::subject::Subject;
 use super::volumes::Volumes;
@@ -17,11 +17,10 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// How long volumes stay frozen while CRIU dumps their task.
+/// How long volumes stay frozen while waiting for CRIU to finish the dump.
 const DUMP_PATIENCE: Duration = Duration::from_secs(1);
 
-/// All files that move with a container: what it has written to its root file system, its volumes, its tmpfs mounts, and its
-/// logs.
+/// All files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts and logs.
 #[derive(Debug)]
 pub(super) struct Trees {
     containers: Vec<Container>,
@@ -29,12 +28,12 @@ pub(super) struct Trees {
     volumes: Volumes,
     freezers: Vec<Freezer>,
     outbox: Outbox,
-    /// How much had been read by the last look.
+    /// Cumulative read statistics as of the last scan.
     read: Reading,
 }
 
 impl Trees {
-    /// Opens all trees of a container. Nothing is sent yet.
+    /// Opens all file trees of a task without sending anything.
     pub(super) fn open(
         sender: &super::Source,
         id: &InstanceId,
@@ -62,14 +61,14 @@ impl Trees {
         })
     }
 
-    /// Looks how much the next round would read and send. Only names, sizes and times are looked at. Also returns how
-    /// much was read since the last look.
+    /// Estimates how much the next round would read and send, from names, sizes and timestamps only. Also
+    /// returns how much was read since the last scan.
     pub(super) fn look(&mut self) -> Result<Files> {
         let began = Instant::now();
         let (mut files, mut read) = (Files::default(), Reading::default());
         for (archive, tree) in &mut self.trees {
-            let pending = tree.pending().with_context(|| format!("look at the {archive}"))?;
-            // A file can claim any size, because it may consist of holes.
+            let pending = tree.pending().with_context(|| format!("failed to scan the {archive}"))?;
+            // Saturate, because a sparse file can have any apparent size.
             files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
             files.send_bytes = files.send_bytes.saturating_add(pending.send_bytes);
             read.bytes = read.bytes.saturating_add(tree.reading().bytes);
@@ -82,14 +81,14 @@ impl Trees {
         Ok(Files { look: began.elapsed(), ..files })
     }
 
-    /// Sends what has changed, as long as `goes_on` says so. A tree that wasn't begun by then has its turn in the
-    /// next round.
+    /// Sends changed files and volume blocks while `goes_on` returns true. Trees not started by then are left
+    /// for the next round.
     pub(super) fn send_while(&mut self, goes_on: &dyn Fn() -> bool) -> Result<()> {
         self.send_some(&|_| true, goes_on)?;
         self.volumes.send_while(&self.outbox, goes_on)
     }
 
-    /// Sends what has changed in the logs, as long as `goes_on` says so.
+    /// Sends changes to the logs while `goes_on` returns true.
     pub(super) fn send_logs(&mut self, goes_on: &dyn Fn() -> bool) -> Result<()> {
         self.send_some(&Archive::is_log, goes_on)
     }
@@ -102,48 +101,50 @@ impl Trees {
             }
             let mut writer = self.outbox.archive(archive.to_string());
             let sent = tree.send_while(&mut writer, archive.writers(&tasks), goes_on);
-            sent.with_context(|| format!("send the {archive}"))?;
+            sent.with_context(|| format!("failed to send the {archive}"))?;
             writer.finish()?;
         }
         Ok(())
     }
 
-    /// The processes of all containers.
+    /// Returns the PIDs of the processes in all containers.
     fn pids(&self) -> Result<Vec<i32>> {
         Ok(self.freezers.iter().map(Freezer::pids).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// How many bytes have been handed to the connections so far, of any kind.
+    /// Returns the total bytes of all types passed to the connections so far.
     pub(super) fn sent_bytes(&self) -> u64 {
         self.outbox.sent().total()
     }
 
-    /// Sends the rest, now that the task is frozen. The volumes are frozen, too, which takes the kernel a while: so this is done
-    /// while CRIU dumps the task. `dumping` ends with the dump.
+    /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem is slow,
+    /// so this runs during the CRIU dump. `dumping` disconnects when the dump ends.
     pub(super) fn finish(mut self, dumping: &Receiver<Infallible>) -> Result<SentTrees> {
         let (began_us, began) = (unix_us(), Instant::now());
-        // So that little is left when the volumes are frozen.
+        // Flush first, so that little remains once the volumes are frozen.
         self.volumes.pending()?;
         self.volumes.send_while(&self.outbox, &|| true)?;
         for container in &self.containers {
             if let Err(error) = container.put_output_aside() {
-                // The disk may be full. Then the log loses lines without a move, too.
+                // Not fatal: with a full disk, the log would lose lines without a migration too.
                 let (instance, error) = (container.instance(), anyhow::Error::from(error));
-                tracing::warn!(%instance, "complete the log: {error:#}");
+                tracing::warn!(%instance, "failed to flush container output to the log: {error:#}");
             }
         }
         self.send_frozen()?;
-        // CRIU can't read a watch while its file system is being frozen, so watched volumes are frozen after the dump.
+        // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes are
+        // frozen after the dump.
         let is_watched = self.volumes.are_watched_by(&self.pids()?);
         let volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
         let took = began.elapsed();
-        // If the dump takes long, CRIU may be waiting to write to a volume: it gives files a name that have lost theirs.
+        // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to deleted
+        // files.
         let waits = dumping.recv_timeout(DUMP_PATIENCE) == Err(RecvTimeoutError::Timeout);
         let volumes = volumes.filter(|_| !waits);
         Ok(SentTrees { trees: self, volumes, began_us, took })
     }
 
-    /// Sends what has changed before the freeze, and what CRIU has changed since.
+    /// Sends the changes made before the freeze, and those that CRIU has made since.
     pub(super) fn send_frozen(&mut self) -> Result<()> {
         let tasks = self.pids()?;
         self.trees.iter_mut().try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
@@ -151,19 +152,20 @@ impl Trees {
 }
 
 impl Trees {
-    /// Sends the rest of the volumes. They stay frozen as long as what this returns is kept.
+    /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned guards are
+    /// dropped.
     pub(super) fn finish_volumes(&mut self) -> Result<Vec<Frozen>> {
         self.volumes.finish(&self.outbox)
     }
 
-    /// Reads all files and volumes, and sends their checksums. Everything else must have been sent. Logs are left out.
+    /// Sends checksums of all files and volumes except logs. All other data must have been sent already.
     pub(super) fn send_checksums(&mut self, frozen: &[Frozen]) -> Result<()> {
         let mut list = self.volumes.checksums(&self.outbox, frozen)?;
         for (archive, tree) in self.trees.iter().filter(|(archive, _)| !archive.is_log()) {
             let sums = tree.checksums(&archive.label());
             list.insert(
                 archive.to_string(),
-                sums.with_context(|| format!("compute the checksums of the {archive}"))?,
+                sums.with_context(|| format!("failed to compute checksums of the {archive}"))?,
             );
         }
         let mut writer = self.outbox.archive(Archive::Checksums.to_string());
@@ -171,27 +173,27 @@ impl Trees {
         writer.finish()
     }
 
-    /// For fault injection: the latest writes to the volumes are never sent, and no audit notices.
+    /// Fault injection: drops the latest volume writes without the write tracker's audit noticing.
     pub(super) fn lose_volume_writes(&mut self) -> Result<()> {
         self.volumes.lose_pending_writes()
     }
 }
 
-/// The trees after the rest was sent.
+/// The file trees after their final round, with its timing.
 #[derive(Debug)]
 pub(super) struct SentTrees {
     pub(super) trees: Trees,
-    /// The frozen volumes; none if they are still to be frozen, or CRIU may have written to them since.
+    /// The frozen volumes, or `None` if they are not frozen yet or CRIU may have written to them since.
     pub(super) volumes: Option<Vec<Frozen>>,
-    /// When sending the rest began, in Unix µs.
+    /// When the final round started, in Unix µs.
     pub(super) began_us: u64,
     pub(super) took: Duration,
 }
 
-/// Sends a tree that nobody writes to any more.
+/// Sends a file tree that is no longer being written to.
 pub(super) fn send(outbox: &Outbox, archive: &Archive, tree: &mut Source, tasks: &[i32]) -> Result<()> {
     let mut writer = outbox.archive(archive.to_string());
     tree.send(&mut writer, State::Frozen, archive.writers(tasks))
-        .with_context(|| format!("send the {archive}"))?;
+        .with_context(|| format!("failed to send the {archive}"))?;
     writer.finish()
 }

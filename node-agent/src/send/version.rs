@@ -1,4 +1,4 @@
-//! Chooses the version of the transfer protocol for a migration.
+//! Negotiates the transfer protocol version for a migration.
 
 use crate::transfer::versions;
 use agent_core::versions::{Side, Versions, agree};
@@ -6,10 +6,11 @@ use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_proto::v1::OfferResponse;
 
-/// The highest version that both this agent and the target speak. If there is none, the error names the node to upgrade.
+/// Returns the highest version that both this agent and the target support. If there is none, the error names
+/// the node to upgrade.
 pub(crate) fn choose(source: &NodeName, target: &NodeName, offer: &OfferResponse) -> Result<u32> {
     let said =
-        offer.versions.with_context(|| format!("{target} names no version of the transfer protocol"))?;
+        offer.versions.with_context(|| format!("{target} did not report its transfer protocol versions"))?;
     let speaks = Versions { oldest: said.oldest, newest: said.newest };
     Ok(agree(Side { node: source, speaks: versions() }, Side { node: target, speaks })?)
 }

@@ -1,8 +1,8 @@
-//! Sends the volumes that are file systems of their own, by the blocks that were written since the last look.
+//! Sends image-backed volumes as the blocks written since the last scan.
 //!
 //! ```text
-//! runs:    look (flush, count) -> send what was written -> look ...
-//! stopped: flush and send -> CRIU has written what it has to -> freeze the file system -> the rest
+//! running: scan (flush, count) -> send dirty blocks -> scan ...
+//! frozen:  flush and send -> CRIU finishes its writes -> freeze the filesystem -> send the rest
 //! ```
 
 use crate::instance::volumes;
@@ -16,11 +16,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// How long a frozen volume may go on discarding before its checksums are given up, and the pause between two attempts.
+/// How long to wait for a frozen volume to stop discarding blocks before checksumming fails, and the polling
+/// interval.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_PAUSE: Duration = Duration::from_millis(20);
 
-/// The volumes of a container that is being sent.
+/// The volumes of a task that is being sent.
 #[derive(Debug)]
 pub(super) struct Volumes(Vec<Volume>);
 
@@ -29,41 +30,41 @@ struct Volume {
     archive: Archive,
     source: Source,
     image: PathBuf,
-    /// Where it is mounted.
+    /// The volume's mount point.
     files: PathBuf,
 }
 
 impl Volumes {
-    /// Begins to listen for writes to the volumes. Nothing is sent yet.
+    /// Starts tracking writes to the volumes without sending anything.
     pub(super) fn open(sender: &super::Source, id: &InstanceId) -> Result<Volumes> {
         let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, home)| home.image().exists());
         let open = |(name, home): (String, crate::instance::Home)| {
-            let source = home.track(&sender.node).with_context(|| format!("track volume {name}"))?;
+            let source = home.track(&sender.node).with_context(|| format!("failed to track writes to volume {name}"))?;
             Ok(Volume { archive: Archive::Blocks(name), source, image: home.image(), files: home.files() })
         };
         Ok(Volumes(images.map(open).collect::<Result<_>>()?))
     }
 
-    /// How many bytes the next round would send.
+    /// Returns the number of bytes that the next round would send.
     pub(super) fn pending(&mut self) -> Result<u64> {
         self.0.iter_mut().try_fold(0_u64, |sum, volume| {
             let pending =
-                volume.source.pending().with_context(|| format!("look at the {}", volume.archive))?;
+                volume.source.pending().with_context(|| format!("failed to scan the {}", volume.archive))?;
             Ok(sum.saturating_add(pending))
         })
     }
 
-    /// Sends what was written since the last round, as long as `goes_on` says so.
+    /// Sends the blocks written since the last round while `goes_on` returns true.
     pub(super) fn send_while(&mut self, outbox: &Outbox, goes_on: &dyn Fn() -> bool) -> Result<()> {
         for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| goes_on()) {
             let mut writer = outbox.archive(archive.to_string());
-            source.send_while(&mut writer, goes_on).with_context(|| format!("send the {archive}"))?;
+            source.send_while(&mut writer, goes_on).with_context(|| format!("failed to send the {archive}"))?;
             writer.finish()?;
         }
         Ok(())
     }
 
-    /// Whether one of these processes has an inotify watch in a volume.
+    /// Returns whether any of the given processes has an inotify watch in a volume.
     pub(super) fn are_watched_by(&self, pids: &[i32]) -> bool {
         if self.0.is_empty() {
             return false;
@@ -72,7 +73,8 @@ impl Volumes {
         self.0.iter().any(|volume| volume.files.metadata().is_ok_and(|root| watched.contains(&root.dev())))
     }
 
-    /// Sends the rest of volumes to which nobody writes any more. They stay frozen as long as what this returns is kept.
+    /// Freezes the volumes, which must have no more writers, and sends their remaining blocks. They stay
+    /// frozen until the returned guards are dropped.
     pub(super) fn finish(&mut self, outbox: &Outbox) -> Result<Vec<Frozen>> {
         let finish = |volume: &mut Volume| {
             let frozen = freeze(&volume.files)?;
@@ -81,7 +83,7 @@ impl Volumes {
         self.0.iter_mut().map(finish).collect()
     }
 
-    /// Computes the checksums of the images. `frozen` is what [`Volumes::finish`] has returned.
+    /// Computes the checksums of the volume images. `frozen` is the result of [`Volumes::finish`].
     pub(super) fn checksums(&mut self, outbox: &Outbox, frozen: &[Frozen]) -> Result<TreeChecksums> {
         let of = |(volume, frozen): (&mut Volume, _)| {
             Ok((volume.archive.to_string(), volume.checksums(outbox, frozen)?))
@@ -99,21 +101,22 @@ impl Volume {
     fn send_rest(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<()> {
         let mut writer = outbox.archive(self.archive.to_string());
         let sent = self.source.send_rest(&mut writer, frozen);
-        sent.with_context(|| format!("send the rest of the {}", self.archive))?;
+        sent.with_context(|| format!("failed to send the remaining blocks of the {}", self.archive))?;
         writer.finish()
     }
 
-    /// ext4 discards freed blocks even while it is frozen. Such discards are sent, too, until the image holds still.
+    /// Checksums the image once it is stable. ext4 discards freed blocks even while frozen, so such discards
+    /// are sent until they stop.
     fn checksums(&mut self, outbox: &Outbox, frozen: &Frozen) -> Result<Checksums> {
         let (label, began) = (self.archive.label(), Instant::now());
         loop {
             if self.source.is_unchanged()? {
                 let sums = Checksums::of_image(&label, &self.image);
                 if self.source.is_unchanged()? {
-                    return sums.with_context(|| format!("compute the checksums of {label}"));
+                    return sums.with_context(|| format!("failed to compute checksums of {label}"));
                 }
             } else if began.elapsed() > DISCARD_TIMEOUT {
-                bail!("{label} still changes {DISCARD_TIMEOUT:?} after it was frozen");
+                bail!("{label} is still changing {DISCARD_TIMEOUT:?} after it was frozen");
             }
             std::thread::sleep(DISCARD_PAUSE);
             self.send_rest(outbox, frozen)?;

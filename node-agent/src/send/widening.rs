@@ -1,4 +1,4 @@
-//! Opens further connections for memory during a round, as long as each one makes the transfer faster.
+//! Adds parallel memory streams during a pre-copy round, for as long as each one increases throughput.
 
 use super::stream::Stream;
 use crate::machine::Machine;
@@ -8,13 +8,13 @@ use std::cell::{Cell, RefCell};
 use std::time::Instant;
 use tokio::runtime::Handle;
 
-/// Watches during one round how fast memory is sent.
+/// Measures memory throughput during one round and opens more streams when that helps.
 pub(super) struct Widening<'a> {
     machine: &'a Machine,
     migration: &'a MigrationAssignment,
     stream: &'a Stream,
     connections: RefCell<&'a mut Connections>,
-    /// When it was last looked at, and how many bytes had been sent by then.
+    /// Time of the last sample, and the bytes sent up to then.
     since: Cell<(Instant, u64)>,
 }
 
@@ -29,16 +29,17 @@ impl<'a> Widening<'a> {
         Widening { machine, migration, stream, connections: RefCell::new(connections), since }
     }
 
-    /// Opens another connection, if that is likely to help. Always returns true: the round goes on.
+    /// Samples the throughput and opens another stream if it is likely to help. Always returns `true`, so
+    /// that the round continues.
     pub(super) fn look(&self) -> bool {
         let (now, sent) = (Instant::now(), self.stream.outbox.sent().memory);
         let (before, sent_before) = self.since.replace((now, sent));
         let mut connections = self.connections.borrow_mut();
         if connections.sent(sent.saturating_sub(sent_before), now - before) {
             match Handle::current().block_on(self.stream.widen(self.machine, self.migration)) {
-                Ok(()) => tracing::info!(migration = %self.migration.migration, "a further connection"),
+                Ok(()) => tracing::info!(migration = %self.migration.migration, "opened parallel memory stream"),
                 Err(error) => {
-                    tracing::warn!(migration = %self.migration.migration, "open a further connection: {error:#}");
+                    tracing::warn!(migration = %self.migration.migration, "failed to open parallel memory stream: {error:#}");
                     connections.failed();
                 }
             }

@@ -1,5 +1,5 @@
-//! Gives checkpoints to other nodes and to users, and takes them from users. A user gets and gives a single file that
-//! builds on no other.
+//! Serves checkpoint files to other nodes, and exports and imports them for users. Exports and imports are
+//! always a single full checkpoint without a base.
 
 use super::{Answers, failed};
 use crate::checkpoint::{Chain, Checkpoints, Header, Writer, chain, create, describe, refresh};
@@ -17,12 +17,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// How many bytes go into one message.
+/// Payload size of one streamed checkpoint message.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The longest file that a user may import, in bytes: 1 TiB.
+/// Maximum size of an imported checkpoint file, in bytes (1 TiB).
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
-/// Sends a checkpoint's file as it is, to a node that may have it.
+/// Streams a checkpoint file unmodified to a node that the assignment authorizes to read it.
 pub(super) fn fetch(
     checkpoints: &Checkpoints,
     node: &NodeName,
@@ -32,16 +32,16 @@ pub(super) fn fetch(
     let assignment = checkpoints.node.assignment();
     let order = assignment.checkpoints.get(&name).filter(|order| order.readers.contains(node));
     if order.is_none() {
-        return Err(Status::permission_denied(format!("checkpoint {name} is not {node}'s")));
+        return Err(Status::permission_denied(format!("node {node} is not allowed to read checkpoint {name}")));
     }
     if checkpoints.digest(&name).as_ref() != Some(&request.digest) {
-        return Err(Status::not_found(format!("checkpoint {name} is not here")));
+        return Err(Status::not_found(format!("checkpoint {name} not found on this node")));
     }
     let path = checkpoints.store.path(&name);
     Ok(answers(move |to| copy(File::open(&path).with_context(|| path.display().to_string())?, to)))
 }
 
-/// Sends a checkpoint as one file that builds on no other.
+/// Streams a checkpoint as a single self-contained file, merged with its bases.
 pub(super) async fn export(
     checkpoints: &Checkpoints,
     request: &FetchCheckpointRequest,
@@ -55,7 +55,7 @@ pub(super) async fn export(
     }))
 }
 
-/// Writes what a chain of files has into a single file.
+/// Merges a chain of incremental checkpoint files into one full checkpoint.
 fn flatten(files: &[std::path::PathBuf], to: &Path) -> Result<()> {
     let mut chain = Chain::open(files)?;
     let mut header = Header { base_digest: None, ..chain.header().clone() };
@@ -71,7 +71,7 @@ fn answers(
     let (to, stream) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = work(&to) {
-            // If the receiver is gone, it needs no error.
+            // Ignore a send failure: the client has disconnected.
             let _ = to.blocking_send(Err(failed(&error)));
         }
     });
@@ -85,41 +85,41 @@ fn copy(mut file: File, to: &mpsc::Sender<Result<CheckpointChunk, Status>>) -> R
             return Ok(());
         }
         let sent = to.blocking_send(Ok(CheckpointChunk { data: data.into() }));
-        sent.ok().context("nobody wants it any more")?;
+        sent.ok().context("client disconnected")?;
     }
 }
 
-/// Takes in a file from a user. Returns what the checkpoint is of.
+/// Imports a checkpoint file uploaded by a user, and returns its metadata.
 pub(super) async fn import(
     checkpoints: &Checkpoints,
     mut requests: Streaming<ImportCheckpointRequest>,
 ) -> Result<ImportCheckpointResponse, Status> {
     let Some(Message::Name(name)) = requests.message().await?.and_then(|request| request.message) else {
-        return Err(Status::invalid_argument("the first message must name the checkpoint"));
+        return Err(Status::invalid_argument("the first message must specify the checkpoint name"));
     };
     let name = named(&name)?;
     if checkpoints.digest(&name).is_some() {
-        return Err(Status::already_exists(format!("there is a checkpoint {name} on this node")));
+        return Err(Status::already_exists(format!("checkpoint {name} already exists on this node")));
     }
     let draft = checkpoints.store.draft();
     let mut file = create(draft.path()).map_err(|error| failed(&error))?;
     let mut bytes = 0;
     while let Some(request) = requests.message().await? {
         let Some(Message::Chunk(chunk)) = request.message else {
-            return Err(Status::invalid_argument("something else than the file's bytes"));
+            return Err(Status::invalid_argument("unexpected message: expected a chunk of the checkpoint file"));
         };
         bytes += chunk.len() as u64;
         if bytes > IMPORT_BYTES_MAX {
-            return Err(Status::invalid_argument(format!("a file of more than {IMPORT_BYTES_MAX} bytes")));
+            return Err(Status::invalid_argument(format!("checkpoint file exceeds the limit of {IMPORT_BYTES_MAX} bytes")));
         }
         let written = tokio::task::block_in_place(|| {
             checkpoints.machine.bounds.reserve.check().and_then(|()| file.write_all(&chunk))
         });
-        written.map_err(|error| Status::internal(format!("write the file: {error}")))?;
+        written.map_err(|error| Status::internal(format!("failed to write the checkpoint file: {error}")))?;
     }
     let here = checkpoints.clone();
     let adopted = checkpoints.blocking(move |_| {
-        file.sync_all().context("write the file")?;
+        file.sync_all().context("failed to sync the checkpoint file")?;
         adopt(&here, draft.path(), &name)
     });
     let response = adopted.await.map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
@@ -127,14 +127,15 @@ pub(super) async fn import(
     Ok(response)
 }
 
-/// Reads all of an imported file, and gives it its name. A file that can't be restored is refused.
+/// Validates an imported checkpoint by reading it in full, then adds it to the store. Rejects a file that
+/// can't be restored.
 fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Result<ImportCheckpointResponse> {
     let mut chain = Chain::open(&[path.to_owned()])?;
-    ensure!(chain.header().subject.base.is_none(), "the file that it builds on is missing");
+    ensure!(chain.header().subject.base.is_none(), "the checkpoint is incremental and its base is missing");
     chain.replay(&mut |_| Ok(()))?;
     let (header, trailer) = (chain.header().clone(), *chain.trailer());
     let file = describe(path, trailer.at_ms)?;
-    // Before the file has its name: it isn't assigned yet, and must not be removed for that.
+    // Protect the checkpoint before adding it to the store, or it would be garbage-collected as unassigned.
     checkpoints.expected.expect(name.clone());
     checkpoints.store.adopt_new(path, name, &file)?;
     Ok(ImportCheckpointResponse {

@@ -1,4 +1,4 @@
-//! Finds the container that a user's request means.
+//! Resolves the container that a user's request refers to.
 
 use super::{Agent, failed};
 use crate::instance::{Member, runtime_id};
@@ -9,10 +9,10 @@ use dray_model::spec;
 use dray_proto::v1::ContainerRef;
 use tonic::Status;
 
-/// One container of a task that this node owns.
+/// The container selected by a request, in a task assigned to this node.
 #[derive(Debug, Clone)]
 pub(super) struct Chosen {
-    /// The task as if it had no other container.
+    /// The task's assignment, reduced to the selected container.
     pub(super) task: TaskAssignment,
     pub(super) spec: spec::Container,
     /// The container's name in the runtime.
@@ -23,38 +23,39 @@ impl Chosen {
     pub(super) fn find(agent: &Agent, wanted: &ContainerRef) -> Result<Chosen, Status> {
         let id: TaskId = wanted.task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
         let task = agent.node.assignment().tasks.get(&id).cloned();
-        let task = task.ok_or_else(|| Status::not_found(format!("{id} isn't on this node")))?;
+        let task = task.ok_or_else(|| Status::not_found(format!("task {id} not found on this node")))?;
         let named = Member::named(&InstanceId { task: id, epoch: task.epoch }, &task, &wanted.container);
         let (member, task) = named.map_err(|error| Status::not_found(format!("{error:#}")))?;
         Ok(Chosen { spec: task.template.containers[0].clone(), name: runtime_id(&member), task })
     }
 
-    /// The container, if it runs. It may be frozen.
+    /// Returns the container's handle, or an error if it is not running. A frozen container counts as
+    /// running.
     pub(super) async fn running(&self, agent: &Agent) -> Result<Container, Status> {
         match self.adopt(agent).await? {
             Adopted::Live(container, state) if state.phase == Phase::Running => Ok(container),
-            Adopted::Live(..) | Adopted::Dead(_) => Err(self.refusal("isn't running")),
+            Adopted::Live(..) | Adopted::Dead(_) => Err(self.refusal("is not running")),
         }
     }
 
-    /// The state of the container, if it runs or has ended.
+    /// Returns the state of a running or exited container. Fails if it has never started on this node.
     pub(super) async fn started(&self, agent: &Agent) -> Result<State, Status> {
         match self.adopt(agent).await? {
             Adopted::Live(_, state) | Adopted::Dead(Some(state)) if state.started_at_ms.is_some() => {
                 Ok(*state)
             }
             Adopted::Live(..) | Adopted::Dead(_) => {
-                Err(self.refusal("hasn't run this container on its present node"))
+                Err(self.refusal("has not started this container on its current node"))
             }
         }
     }
 
-    /// Whether the task has moved away, or was started anew or removed.
+    /// Whether the task has since been migrated away, reassigned with a new epoch, or removed.
     pub(super) fn has_left(&self, assignment: &Assignment) -> bool {
         assignment.tasks.get(&self.task.task).is_none_or(|now| now.epoch != self.task.epoch)
     }
 
-    /// An error that says something about the task: "isn't running".
+    /// Builds a `FailedPrecondition` error from the task's name and a predicate such as "is not running".
     pub(super) fn refusal(&self, predicate: &str) -> Status {
         Status::failed_precondition(format!("{} {predicate}", self.task.task))
     }

@@ -1,4 +1,4 @@
-//! The service `Containers`: attaching, copying files, and looking into containers. Only schedulers may call it.
+//! The `Containers` gRPC service: attach, copy, top, stats, diff and commit. Only schedulers may call it.
 
 mod attach;
 mod copy;

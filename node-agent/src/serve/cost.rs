@@ -1,14 +1,14 @@
-//! Estimates what a move would cost, before any of it is tried.
+//! Estimates a migration's pre-copy time and freeze time in advance.
 //!
 //! ```text
-//!                  while it runs              frozen
-//! rounds           memory, files              the fixed part, a look at shared memory, what changes last
-//! no engine        files                      the fixed part, memory
-//! stop and copy    nothing                    the fixed part, memory, files
+//!                  while running              while frozen
+//! pre-copy         memory, files              fixed overhead, shared memory comparison, last dirty pages
+//! no tracking      files                      fixed overhead, memory
+//! stop-and-copy    nothing                    fixed overhead, memory, files
 //! ```
 //!
-//! What changes in the last round is known only when the rounds run. So with rounds the freeze can take longer than
-//! estimated.
+//! The size of the final pre-copy round is unknown in advance, so a pre-copy migration's freeze can take
+//! longer than estimated.
 
 use crate::send::Known;
 use agent_core::converge::BANDWIDTH_ASSUMED;
@@ -17,27 +17,28 @@ use container_checkpoint::preflight::Report;
 use dray_model::migration::{Engine, Terms};
 use dray_proto::v1::Estimate;
 
-/// How fast shared memory is handled during the freeze, in bytes per second: the source compares it, and the target
-/// puts it in place.
+/// Assumed throughput for shared memory during the freeze, in bytes per second. The source compares it and
+/// the target restores it.
 const SHARING: u64 = 1_000_000_000;
 
-/// On which terms a task would move, and what is known of the link.
+/// The inputs of a cost estimate: migration parameters, measurements from earlier migrations, and the node's
+/// bandwidth limit.
 pub(super) struct Way {
     pub(super) terms: Terms,
     pub(super) known: Known,
-    /// The bytes per second that all migrations from this node may send together.
+    /// Combined bandwidth limit of this node's outgoing migrations, in bytes per second.
     pub(super) node_limit: Option<u64>,
 }
 
-/// How many bytes are sent before the freeze and during it, and how many of shared memory are compared during it.
+/// Bytes sent before the freeze, bytes sent during it, and bytes of shared memory compared during it.
 struct Bytes {
     running: u64,
     frozen: u64,
     compared: u64,
 }
 
-/// Estimates the cost of a move. The bandwidth is that of earlier migrations to the target, or else a guess. Limits
-/// don't hold during the freeze.
+/// Estimates the cost of a migration, using the bandwidth measured in earlier migrations to the target or
+/// else a default. Bandwidth limits don't apply during the freeze.
 pub(super) fn estimate(report: &Report, files_bytes: u64, way: &Way) -> Estimate {
     let Way { terms, known, node_limit } = way;
     let free = known.bandwidth.unwrap_or(BANDWIDTH_ASSUMED).max(1);
@@ -60,7 +61,8 @@ fn bytes(report: &Report, files_bytes: u64, way: &Way) -> Bytes {
     let memory = report.resident_bytes;
     match (way.terms.mode.has_rounds(), way.terms.engine) {
         (true, Engine::SoftDirty | Engine::WriteProtect) => {
-            // If this task was frozen before, the fixed part has the time for its shared memory in it.
+            // If the fixed overhead was measured on this same task, it already includes the time for shared
+            // memory.
             let compared = if way.known.is_own { 0 } else { report.shared_bytes.min(memory) };
             Bytes { running: memory.saturating_add(files_bytes), frozen: 0, compared }
         }
@@ -83,8 +85,8 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    /// The task has 90 MB of memory of its own, 10 MB of shared memory and 20 MB of files. The link carries 100 MB
-    /// per second.
+    /// Checks the estimate for a task with 90 MB of private memory, 10 MB of shared memory and 20 MB of
+    /// files, on a 100 MB/s link.
     #[track_caller]
     fn check(mode: MigrationMode, engine: Engine, is_own: bool, precopy_ms: u64, freeze_ms: u64) {
         let report = Report {

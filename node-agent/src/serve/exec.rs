@@ -1,7 +1,8 @@
 //! Runs a command in a task's container, and streams its input and output.
 //!
-//! A command that runs holds no thread. When the caller hangs up, the command is killed. When the command has ended, the caller
-//! gets all that it has written. Processes that it has left behind are not waited for, and their output is closed.
+//! A running command doesn't occupy a thread. If the client disconnects, the command is killed. When the
+//! command exits, the client gets all of its output. Background processes that it leaves behind are not
+//! waited for, and their output is closed.
 
 use super::chosen::Chosen;
 use super::pipes::{watched, write_all};
@@ -22,23 +23,23 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// How many bytes go into one message.
+/// Maximum payload size of one exec output message.
 const CHUNK_BYTES: usize = 32 << 10;
-/// How long output may still come after a command's end, for instance from a `tee` that the command has started.
+/// How long output is still read after the command exits, for example from a `tee` that it started.
 const OUTPUT_GRACE: Duration = Duration::from_millis(250);
-/// More bytes than a terminal can keep unread.
+/// Upper bound on the unread bytes that a terminal can buffer.
 const TERMINAL_BYTES_MAX: usize = 1 << 20;
 
 type Answer = mpsc::Sender<Result<ExecResponse, Status>>;
 
-/// Runs the command that the first message names.
+/// Runs the command specified in the stream's first message.
 pub(super) async fn exec(
     agent: Agent,
     mut requests: Streaming<ExecRequest>,
 ) -> Result<Answers<ExecResponse>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must say what to run"));
+        return Err(Status::invalid_argument("the first message must specify the command"));
     };
     let chosen =
         Chosen::find(&agent, &ContainerRef { task: start.task.clone(), container: start.container.clone() })?;
@@ -49,7 +50,7 @@ pub(super) async fn exec(
     let order = order(&start);
     let begun = rationed(move || container.exec(&agent.machine.runtime, &order)).await;
     let mut exec = begun.map_err(|error| super::failed(&error))?.map_err(refused)?;
-    let stdio = exec.take_stdio().ok_or_else(|| Status::internal("the command has no input and output"))?;
+    let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
     let (answer, answers) = mpsc::channel(16);
     let (ends, line) = (Ends::of(stdio, start.stdin)?, watched(exec.as_fd().try_clone_to_owned()?)?);
     let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
@@ -78,10 +79,10 @@ fn refused(error: ExecError) -> Status {
     Status::failed_precondition(message)
 }
 
-/// An output of a command, and what makes a message of its bytes.
+/// One of a command's output streams, with the function that wraps its bytes in a response message.
 type Output = (AsyncFd<OwnedFd>, fn(bytes::Bytes) -> Said);
 
-/// This agent's ends of a command's input and output.
+/// The agent's ends of a command's stdio pipes or terminal.
 struct Ends {
     outputs: Vec<Output>,
     input: Option<AsyncFd<OwnedFd>>,
@@ -110,21 +111,21 @@ fn unblocked(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     watched(fd)
 }
 
-/// Passes a command's output on, and then its exit code. `line` is readable when the command has ended.
+/// Forwards a command's output and then its exit code. `line` becomes readable when the command exits.
 async fn attend(mut exec: Exec, line: &AsyncFd<OwnedFd>, outputs: &[Output], answer: &Answer) {
     let pumps = join_all(outputs.iter().map(|output| pump(output, line, answer)));
     let has_ended = tokio::select! {
-        // If the caller is gone, nobody misses the output.
+        // Cancel-safe: output is dropped only if the client has disconnected.
         _ = async { tokio::join!(pumps, line.readable()) } => true,
         () = answer.closed() => false,
     };
-    // Dropping `exec` kills a command that still runs, and waits for its helper.
+    // Dropping `exec` kills the command if it is still running, and waits for its helper process.
     let Ok(Some(ended)) = rationed(move || has_ended.then(|| exec.wait())).await else { return };
     let last = ended.map(|exit| ExecResponse { message: Some(Said::ExitCode(exit.code)) });
     let _ = answer.send(last.map_err(refused)).await;
 }
 
-/// Passes one output on, until it ends or the command has ended.
+/// Forwards one output stream until it closes or the command exits.
 async fn pump((fd, said): &Output, line: &AsyncFd<OwnedFd>, answer: &Answer) -> Option<()> {
     let send = |bytes: Vec<u8>| answer.send(Ok(ExecResponse { message: Some(said(bytes.into())) }));
     let mut over = std::pin::pin!(async {
@@ -133,12 +134,13 @@ async fn pump((fd, said): &Output, line: &AsyncFd<OwnedFd>, answer: &Answer) -> 
     });
     loop {
         tokio::select! {
-            // A read that is cancelled has taken nothing.
+            // Cancel-safe: a cancelled read consumes no data.
             bytes = fd.async_io(Interest::READABLE, read) => send(bytes.ok()?).await.ok()?,
             () = &mut over => break,
         }
     }
-    // If the caller is slow, the pipe still has output of the command. What comes after a pipe's size is of other processes.
+    // With a slow client, the pipe may still hold the command's output. Anything beyond the pipe's capacity
+    // is from other processes.
     let mut left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
     while left > 0 {
         let bytes = read(fd.get_ref()).ok()?;
@@ -148,7 +150,7 @@ async fn pump((fd, said): &Output, line: &AsyncFd<OwnedFd>, answer: &Answer) -> 
     Some(())
 }
 
-/// Reads what is there. The end of a pipe is an error, as that of a terminal is.
+/// Reads the available output. End of file on a pipe is returned as an error, as it is on a terminal.
 fn read(fd: &OwnedFd) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(CHUNK_BYTES);
     match rustix::io::read(fd, rustix::buffer::spare_capacity(&mut bytes))? {
@@ -157,7 +159,7 @@ fn read(fd: &OwnedFd) -> std::io::Result<Vec<u8>> {
     }
 }
 
-/// Passes the caller's input on, until the input ends.
+/// Forwards the client's stdin and terminal resizes until the request stream ends.
 async fn feed(
     mut requests: Streaming<ExecRequest>,
     mut input: Option<AsyncFd<OwnedFd>>,
@@ -180,7 +182,7 @@ pub(super) fn resize(terminal: Option<&OwnedFd>, rows: u32, columns: u32) {
     let side = |value: u32| u16::try_from(value).unwrap_or(u16::MAX);
     let size = Winsize { ws_row: side(rows), ws_col: side(columns), ws_xpixel: 0, ws_ypixel: 0 };
     if let Some(terminal) = terminal {
-        // If the terminal is gone, it needs no size.
+        // Ignore errors: the terminal may already be closed.
         let _ = tcsetwinsize(terminal, size);
     }
 }

@@ -1,4 +1,4 @@
-//! Connects users to ports of tasks that run on this node.
+//! Port forwarding from users to tasks on this node.
 
 use super::{Agent, Answers};
 use crate::instance::live;
@@ -18,24 +18,24 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// How long a task may take to accept a connection.
+/// Timeout for connecting to a task's port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many bytes go into one message.
+/// Maximum payload size of one port-forwarding message.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Connects to the port that the first message names.
+/// Forwards a TCP connection to the task and port specified in the stream's first message.
 pub(super) async fn forward(
     agent: &Agent,
     mut requests: Streaming<ForwardRequest>,
 ) -> Result<Answers<ForwardResponse>, Status> {
     let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
-        return Err(Status::invalid_argument("the first message must say where to connect"));
+        return Err(Status::invalid_argument("the first message must specify the task and port"));
     };
     let task: TaskId = start.to.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
     let port = u16::try_from(start.port)
-        .map_err(|_| Status::invalid_argument(format!("{} is not a port", start.port)))?;
+        .map_err(|_| Status::invalid_argument(format!("invalid port {}", start.port)))?;
     let stream = connect(agent, &task, port).await;
-    let stream = stream.map_err(|error| Status::unavailable(format!("port {port} of {task}: {error}")))?;
+    let stream = stream.map_err(|error| Status::unavailable(format!("failed to connect to port {port} of {task}: {error}")))?;
     let (from_task, to_task) = stream.into_split();
     let (answer, answers) = mpsc::channel(16);
     tokio::spawn(feed(requests, to_task));
@@ -43,18 +43,18 @@ pub(super) async fn forward(
     Ok(ReceiverStream::new(answers))
 }
 
-/// Connects as any other task would, so that the connection goes on when the task moves. What listens only for its own container is
-/// reached from within.
+/// Connects to the task's IP like any other task would, so that the connection survives a migration. If that
+/// is refused, connects to localhost inside the container's network namespace.
 async fn connect(agent: &Agent, task: &TaskId, port: u16) -> io::Result<TcpStream> {
     let assigned = agent.node.assignment().tasks.get(task).cloned();
-    let assigned = assigned.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "it isn't on this node"))?;
+    let assigned = assigned.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "task not found on this node"))?;
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((assigned.ip, port))).await;
     match connected.map_err(|_| io::Error::from(ErrorKind::TimedOut))? {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             let id = InstanceId { task: task.clone(), epoch: assigned.epoch };
             let within = agent.machine.blocking(move |machine| {
                 let (container, _) = live(machine, &id)?;
-                let init = container.init()?.context("it has no process")?;
+                let init = container.init()?.context("container has no running process")?;
                 let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let namespace = NetNs::from(init.network()?);
                 let stream =
@@ -68,7 +68,7 @@ async fn connect(agent: &Agent, task: &TaskId, port: u16) -> io::Result<TcpStrea
     }
 }
 
-/// Passes on what the user sends, until the user ends it.
+/// Forwards the client's data to the task until the client closes its stream.
 async fn feed(mut requests: Streaming<ForwardRequest>, mut to: OwnedWriteHalf) {
     while let Ok(Some(request)) = requests.message().await {
         if let Some(Message::Data(bytes)) = request.message
@@ -77,15 +77,15 @@ async fn feed(mut requests: Streaming<ForwardRequest>, mut to: OwnedWriteHalf) {
             return;
         }
     }
-    // The task is told by `to` being dropped that nothing more comes.
+    // Dropping `to` shuts down the write half, so the task sees end of file.
 }
 
-/// Passes on what the task sends, until it ends or nobody listens.
+/// Forwards the task's data to the client until either side closes.
 async fn pump(mut from: OwnedReadHalf, answer: mpsc::Sender<Result<ForwardResponse, Status>>) {
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut count = 0;
     loop {
-        // The first message is empty: the connection is open.
+        // The first message is empty and signals that the connection is open.
         let data = buffer[..count].to_vec().into();
         if answer.send(Ok(ForwardResponse { data })).await.is_err() {
             return;

@@ -1,4 +1,4 @@
-//! Takes container images from users, and streams image data in chunks.
+//! Imports container images uploaded by users, and streams image data in chunks.
 
 use super::{Answers, failed};
 use crate::images::{self, Images};
@@ -16,10 +16,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
 
-/// How many bytes go into one message.
+/// Maximum payload size of one image data message.
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
-/// Sends what a function writes on a thread of its own.
+/// Runs `write` on a blocking thread and streams its output as chunks.
 pub(super) fn chunks_of(
     write: impl FnOnce(&mut dyn Write) -> Result<()> + Send + 'static,
 ) -> Answers<ImageChunk> {
@@ -27,14 +27,14 @@ pub(super) fn chunks_of(
     tokio::task::spawn_blocking(move || {
         let mut writer = std::io::BufWriter::with_capacity(CHUNK_BYTES, Chunks { answers: answers.clone() });
         if let Err(error) = write(&mut writer) {
-            // If the receiver is gone, it needs no error.
+            // Ignore a send failure: the client has disconnected.
             let _ = answers.blocking_send(Err(failed(&error)));
         }
     });
     ReceiverStream::new(stream)
 }
 
-/// Turns everything that is written to it into messages.
+/// A writer that sends its input as image chunk messages.
 struct Chunks {
     answers: mpsc::Sender<Result<ImageChunk, Status>>,
 }
@@ -43,7 +43,7 @@ impl Write for Chunks {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let chunk = ImageChunk { data: part.to_vec().into() };
-        self.answers.blocking_send(Ok(chunk)).map_err(|_| Error::other("the receiver is gone"))?;
+        self.answers.blocking_send(Ok(chunk)).map_err(|_| Error::other("client disconnected"))?;
         Ok(part.len())
     }
 
@@ -52,25 +52,25 @@ impl Write for Chunks {
     }
 }
 
-/// Imports the archive that a user sends. The image is unpacked at once, so that the user hears if something is wrong
-/// with it.
+/// Imports an archive uploaded by a user. The image is unpacked immediately, so that any problem is reported
+/// to the user.
 pub(super) async fn import(
     images: &Images,
     mut requests: Streaming<ImportImageRequest>,
 ) -> Result<ImportImageResponse, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must name the image"));
+        return Err(Status::invalid_argument("the first message must specify the image name"));
     };
     let reference = match start.reference.as_str() {
         "" => None,
         text => {
-            Some(text.parse::<Reference>().map_err(|e| Status::invalid_argument(format!("{text:?}: {e}")))?)
+            Some(text.parse::<Reference>().map_err(|e| Status::invalid_argument(format!("invalid image name {text:?}: {e}")))?)
         }
     };
     let chunks = requests.map(|request| match request.map(|request| request.message) {
         Ok(Some(Message::Chunk(bytes))) => Ok(bytes),
-        Ok(Some(Message::Start(_)) | None) => Err(Error::other("a message without bytes")),
+        Ok(Some(Message::Start(_)) | None) => Err(Error::other("unexpected message: expected a chunk of the archive")),
         Err(status) => Err(Error::other(status)),
     });
     let reader = SyncIoBridge::new(StreamReader::new(chunks));
@@ -92,16 +92,16 @@ pub(super) async fn import(
     Ok(ImportImageResponse { images: imported.collect() })
 }
 
-/// Imports an archive that has images or a plain root file system.
+/// Imports an archive that contains images or a plain root filesystem.
 fn import_archive(images: &Images, reader: impl Read, reference: Option<Reference>) -> Result<Vec<Imported>> {
     let (machine, store) = (&images.machine, &images.machine.images);
-    // The archive is kept in a file, because it may have to be read twice.
+    // Spool the archive to a file, because it may have to be read twice.
     let mut archive =
-        tempfile::tempfile_in(&machine.config.data_dir).context("make a file for the archive")?;
+        tempfile::tempfile_in(&machine.config.data_dir).context("failed to create a temporary file for the archive")?;
     let max_bytes = machine.bounds.image.max_bytes;
     let mut reader = machine.bounds.reserve.guard(reader).take(max_bytes.saturating_add(1));
     let bytes = std::io::copy(&mut reader, &mut archive)?;
-    ensure!(bytes <= max_bytes, "the archive has more than the limit of {max_bytes} bytes (`limits.image`)");
+    ensure!(bytes <= max_bytes, "archive size exceeds the limit of {max_bytes} bytes (`limits.image`)");
     archive.rewind()?;
     let options = ImportOptions { reference: reference.clone(), max_bytes, ..ImportOptions::default() };
     let before: BTreeSet<Reference> =
@@ -109,7 +109,7 @@ fn import_archive(images: &Images, reader: impl Read, reference: Option<Referenc
     let imported = match store.import(&archive, &options) {
         Err(ImportError::NotAnImage) => {
             archive.rewind()?;
-            let name = reference.context("the archive is a root file system: give it a name with --name")?;
+            let name = reference.context("the archive is a plain root filesystem: specify an image name with --name")?;
             vec![store.import_rootfs(&archive, name, &ImageConfig::default(), &options)?]
         }
         imported => imported?,
@@ -125,9 +125,9 @@ fn import_archive(images: &Images, reader: impl Read, reference: Option<Referenc
     Ok(imported)
 }
 
-/// An error if the cluster can't use the image by this name, or no container can be made from it.
+/// Checks that an imported image has a usable name and can be unpacked.
 fn check(machine: &Machine, Imported { reference, image }: &Imported) -> Result<()> {
-    ensure!(reference.digest().is_none(), "{reference} has a digest: give it a name and a tag with --name");
+    ensure!(reference.digest().is_none(), "image name {reference} must not contain a digest: specify NAME:TAG with --name");
     machine.images.unpack(image, &machine.bounds.image)?;
     Ok(())
 }

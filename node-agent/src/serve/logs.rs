@@ -1,4 +1,5 @@
-//! Sends a container's log. A reader that waits for new lines, or that takes none, holds no thread.
+//! Streams container logs. A client that is waiting for new lines, or has stopped reading, doesn't occupy a
+//! thread.
 
 mod files;
 mod selection;
@@ -21,41 +22,42 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// The most pieces in one message. A piece has up to 16 KiB, and a message may have 4 MiB.
+/// Maximum number of log entries per message. An entry has up to 16 KiB, and a message may have 4 MiB.
 const BATCH_PIECES: usize = 128;
-/// The pause between two looks at a log that is followed.
+/// Polling interval when following a log.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 
 type Answer = mpsc::Sender<Result<LogsResponse, Status>>;
 
-/// Sends the log of a task that is on this node.
+/// Streams the log of a task on this node.
 pub(super) async fn logs(agent: Agent, request: LogsRequest) -> Result<Answers<LogsResponse>, Status> {
     let task: TaskId = request.task.parse().map_err(|e| Status::invalid_argument(format!("{e}")))?;
     let id = instance(&agent, &task)?;
     let member = super::member(&agent, &id, &request.container)?;
     let (present, previous) = (log_dir(&agent.machine, &member), previous_log_dir(&agent.machine, &member));
     if request.previous && !previous.is_dir() {
-        return Err(Status::not_found(format!("{task} has no earlier run on this node")));
+        return Err(Status::not_found(format!("task {task} has no previous container on this node")));
     }
-    // Between two runs, the log of the run that has ended is the newest.
+    // Between two runs, the most recent log is the previous run's.
     let dir = if request.previous || !(request.follow || present.is_dir()) { previous } else { present };
     let (answer, stream) = mpsc::channel(2);
     tokio::spawn(async move {
         if let Err(error) = send(dir, &request, &answer, move || may_write(&agent, &member)).await {
-            // If the reader is gone, it needs no error.
+            // Ignore a send failure: the client has disconnected.
             let _ = answer.send(Err(super::failed(&error))).await;
         }
     });
     Ok(ReceiverStream::new(stream))
 }
 
-/// Finds the newest instance of a task on this node. Between two runs it has no container.
+/// Finds a task's newest instance on this node, including one that has no container because it is between
+/// restarts.
 fn instance(agent: &Agent, task: &TaskId) -> Result<InstanceId, Status> {
     let names = agent
         .machine
         .runtime
         .list()
-        .map_err(|error| Status::internal(format!("list the containers: {error}")))?;
+        .map_err(|error| Status::internal(format!("failed to list containers: {error}")))?;
     let ids = names.iter().filter_map(|name| name.as_str().parse::<InstanceId>().ok());
     let assigned = agent
         .node
@@ -65,11 +67,11 @@ fn instance(agent: &Agent, task: &TaskId) -> Result<InstanceId, Status> {
         .map(|own| InstanceId { task: task.clone(), epoch: own.epoch });
     let restarting = assigned.filter(|id| previous_log_dir(&agent.machine, &Member::main(id)).is_dir());
     let newest = ids.filter(|id| id.task == *task).max_by_key(|id| id.epoch).or(restarting);
-    newest.ok_or_else(|| Status::not_found(format!("{task} has no container on this node yet")))
+    newest.ok_or_else(|| Status::not_found(format!("task {task} has no container on this node yet")))
 }
 
-/// Whether an instance may still write to its log here. It can't once it has moved away, or has ended and isn't
-/// started again.
+/// Whether a container may still write to its log on this node. False once it has migrated away, or has
+/// exited and won't restart.
 fn may_write(agent: &Agent, member: &Member) -> bool {
     let id = &member.instance;
     let restart = {
@@ -83,14 +85,13 @@ fn may_write(agent: &Agent, member: &Member) -> bool {
     let restarts = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
     let own =
         state.and_then(|state| state.exit).map(|exit| model_exit(&exit)).or(finished.map(|one| one.exit));
-    // After a failed init container the others never begin.
+    // If an init container failed, the other containers never start.
     let exit = cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
     let ill = standing(&agent.machine, id).is_ill();
     restart.is_some_and(|restart| restarts || exit.is_none_or(|exit| is_restarted(&restart, &exit, ill)))
 }
 
-/// Sends the lines that a request asks for. If the log is followed, this goes on as long as `may_grow` says that more
-/// may come.
+/// Sends the requested log lines. When following, continues for as long as `may_grow` returns true.
 async fn send(
     dir: PathBuf,
     request: &LogsRequest,
@@ -103,10 +104,10 @@ async fn send(
     let mut log = out.catch_up(rationed(move || Log::open(&dir, after)).await??).await?;
     let tail = out.selection.take_tail();
     out.send(&tail).await?;
-    // This is sent even if there was no line: whoever follows the log then knows that all further lines are new.
+    // Send this even if there were no lines, so that a following client knows that all further lines are new.
     out.say(LogsResponse { lines: Vec::new(), read: out.read }).await?;
     while request.follow && !answer.is_closed() {
-        // This is asked before the log is read. If no more can come, this time all of it is read.
+        // Check before reading: if the log can't grow any more, this read gets all of it.
         let is_last = !rationed(may_grow.clone()).await?;
         log = out.catch_up(log).await?;
         if is_last {
@@ -117,16 +118,16 @@ async fn send(
     Ok(())
 }
 
-/// The way to one reader.
+/// Sends selected log entries to one client.
 struct Out<'a> {
     answer: &'a Answer,
     selection: Selection,
-    /// The place of the last piece that was read from the log, whether it was sent or not.
+    /// Position of the last entry read from the log, whether or not it was sent.
     read: Option<LogPlace>,
 }
 
 impl Out<'_> {
-    /// Reads the log to its present end, and sends what is selected.
+    /// Reads the log to its current end and sends the selected entries.
     async fn catch_up(&mut self, mut log: Log) -> Result<Log> {
         loop {
             let pieces;
@@ -151,7 +152,7 @@ impl Out<'_> {
     }
 
     async fn say(&self, response: LogsResponse) -> Result<()> {
-        self.answer.send(Ok(response)).await.ok().context("the reader is gone")
+        self.answer.send(Ok(response)).await.ok().context("client disconnected")
     }
 }
 
@@ -160,7 +161,8 @@ mod tests {
     use super::files::tests::write;
     use super::*;
 
-    /// Of a log with eight lines: the lines that are sent, and the second of the last line that was read.
+    /// Runs a request against an eight-line log. Returns the lines sent, and the seconds field of the last
+    /// line read.
     async fn sent(request: &LogsRequest) -> (String, Option<u64>) {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 0, 1..9);

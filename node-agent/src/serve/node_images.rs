@@ -1,4 +1,5 @@
-//! The service `NodeImages`: layers for other nodes, and what schedulers ask about images and registries.
+//! The `NodeImages` gRPC service: serves image blobs to other nodes, and runs image and registry operations
+//! for the schedulers.
 
 use super::image::{CHUNK_BYTES, chunks_of};
 use super::{Agent, Answers, node, scheduler};
@@ -18,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::ReaderStream;
 use tonic::{Code, Request, Response, Status};
 
-/// How often the user hears how far a pull or a push has come.
+/// Interval between progress updates during a pull or push.
 const NEWS_PERIOD: Duration = Duration::from_millis(200);
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -94,8 +95,8 @@ impl NodeImages for Agent {
 
 fn tag(machine: &Machine, image: wire::Image) -> Result<wire::Image> {
     let reference: Reference = image.reference.parse()?;
-    ensure!(reference.digest().is_none(), "{reference} has a digest: write the new name as NAME:TAG");
-    ensure!(machine.images.name(&reference, &image.digest.parse()?)?, "the image was removed meanwhile");
+    ensure!(reference.digest().is_none(), "image name {reference} must not contain a digest; use NAME:TAG");
+    ensure!(machine.images.name(&reference, &image.digest.parse()?)?, "the image was removed before it could be tagged");
     Ok(image)
 }
 
@@ -106,7 +107,7 @@ fn inspect(machine: &Machine, known: wire::Image) -> Result<wire::ImageDocuments
     Ok(wire::ImageDocuments { image: Some(known), manifest, configuration })
 }
 
-/// Runs a pull or a push as long as the caller listens, and tells the caller how it goes.
+/// Runs a pull or push and streams its progress. The operation is cancelled if the client disconnects.
 fn follow<F>(work: impl FnOnce(Progress) -> F) -> Response<Answers<wire::ImageNews>>
 where
     F: Future<Output = Result<wire::Image>> + Send + 'static,

@@ -1,4 +1,5 @@
-//! Before a move: a source asks a target what it lacks for a task, and this node answers when it is the target.
+//! Both sides of the compatibility check before a migration, in which the source asks the target whether it
+//! meets a task's requirements.
 
 use super::failed;
 use super::preflight::Look;
@@ -18,10 +19,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// How long the target may take to answer. The scheduler waits longer than this for the source.
+/// Timeout for the target's compatibility response. It is shorter than the scheduler's timeout for the
+/// source.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers as the target: what this node lacks for the task.
+/// Target side: reports the task's requirements that this node doesn't meet, and the supported transfer
+/// protocol versions.
 pub(super) async fn answer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
     let unmet = machine.blocking(move |machine| unmet(machine, &request.needs)).await;
     let (_, unmet) = unmet.map_err(|error| failed(&error))?;
@@ -30,14 +33,15 @@ pub(super) async fn answer(machine: &Machine, request: OfferRequest) -> Result<O
     Ok(OfferResponse { findings: unmet.iter().map(lack).collect(), versions })
 }
 
-/// Asks a target what it lacks for the task. If the target doesn't answer, or its agent is too old, that is a finding, too.
+/// Source side: asks the target which of the task's requirements it doesn't meet. An unreachable or
+/// incompatible target also yields a finding.
 pub(super) async fn ask(machine: &Machine, target: &NodeName, address: &str, look: &Look) -> Vec<Finding> {
     let asked = async {
         let whom = Whom::Exactly(Peer::Node(target.clone()));
         let channel = machine.credentials.channel_to(address, whom)?;
         let request = OfferRequest { needs: serde_json::to_vec(&look.demand)?.into() };
         let mut client = PeerClient::new(channel);
-        let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("it took too long")?;
+        let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
         Ok(answer
             .map_err(|status| anyhow::anyhow!("{}", dray_proto::status::of_agent(&status)))?
             .into_inner())
@@ -45,7 +49,8 @@ pub(super) async fn ask(machine: &Machine, target: &NodeName, address: &str, loo
     findings(asked.await, |offer| choose_version(&machine.config.name, target, offer))
 }
 
-/// `choose` chooses a version of the transfer protocol, or says why there is none.
+/// Converts the target's response to findings. `choose` negotiates the transfer protocol version; its failure
+/// is a blocker.
 fn findings(
     answer: Result<OfferResponse>,
     choose: impl FnOnce(&OfferResponse) -> Result<u32>,
@@ -63,8 +68,8 @@ fn findings(
             severity: Severity::Warning.into(),
             check: "Target".into(),
             message: format!(
-                "the target could not be asked whether it has what the task needs: {error:#}; a move asks it again \
-                 before anything stops"
+                "failed to check the task's requirements on the target: {error:#}; a migration checks them again \
+                before it freezes the task"
             ),
         }],
     }
@@ -78,7 +83,7 @@ fn lack(lack: &Lack) -> Finding {
     }
 }
 
-/// Turns a reason why a task can't move into a finding for the user.
+/// Converts a migration blocker to a finding for the user.
 pub(super) fn blocker(blocker: &Blocker) -> Finding {
     Finding {
         severity: Severity::Blocker.into(),
@@ -104,6 +109,6 @@ mod tests {
         assert_eq!((older.severity(), older.message.as_str()), (Severity::Blocker, "too old"));
         let silent = findings(Err(anyhow!("no route")), |_| Ok(1)).remove(0);
         assert_eq!(silent.severity(), Severity::Warning);
-        assert!(silent.message.contains("could not be asked") && silent.message.contains("no route"));
+        assert!(silent.message.contains("failed to check") && silent.message.contains("no route"));
     }
 }

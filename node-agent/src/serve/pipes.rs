@@ -1,19 +1,19 @@
-//! Waits for the pipes and terminals of containers without a thread.
+//! Async I/O on containers' pipes and terminals, without blocking a thread.
 
 use std::io;
 use std::os::fd::OwnedFd;
 use tokio::io::unix::AsyncFd;
 
-#[expect(deprecated, reason = "an OwnedFd keeps its descriptor; what replaces this is unsafe")]
+#[expect(deprecated, reason = "an OwnedFd keeps its descriptor open, and the replacement API is unsafe")]
 pub(super) fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(fd)
 }
 
-/// Writes to a descriptor that doesn't block.
+/// Writes all of `bytes` to a non-blocking file descriptor.
 pub(super) async fn write_all(input: &AsyncFd<OwnedFd>, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         let mut ready = input.writable().await?;
-        // A full terminal that the container has closed is "writable" for ever.
+        // A full terminal that the container has closed polls as writable forever.
         if ready.ready().is_write_closed() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }

@@ -1,4 +1,5 @@
-//! Says what moving a task from this node would be like. Nothing is changed by that.
+//! Migration preflight: reports the blockers and estimated cost of migrating a task from this node, without
+//! changing anything.
 
 use super::{cost, offer};
 use crate::instance::Demand;
@@ -16,14 +17,14 @@ use dray_proto::v1::{Finding, PreflightRequest, PreflightResponse};
 use std::fmt::Display;
 use tonic::Status;
 
-/// What a look at a task has found.
+/// The result of inspecting a task for migration.
 pub(super) struct Look {
     report: Report,
     blockers: Vec<Blocker>,
     pub(super) demand: Demand,
 }
 
-/// Looks at a task that runs on this node, asks its target, and estimates the cost.
+/// Inspects a task on this node for migration blockers, checks the target, and estimates the cost.
 pub(super) async fn preflight(
     source: &Source,
     turns: &Turns,
@@ -31,11 +32,11 @@ pub(super) async fn preflight(
 ) -> Result<PreflightResponse, Status> {
     let task: TaskId = request.task.parse().map_err(malformed)?;
     let target: NodeName = request.target.parse().map_err(malformed)?;
-    let terms = request.terms.ok_or_else(|| malformed("terms are missing"))?;
+    let terms = request.terms.ok_or_else(|| malformed("migration parameters are missing"))?;
     let terms = Terms::try_from(terms).map_err(malformed)?;
     let id = InstanceId { task: task.clone(), epoch: Epoch(request.epoch) };
     let machine = &source.machine;
-    // The command of a probe would be found in the container.
+    // Hold the probe lock, or the inspection would find an exec probe's process in the container.
     let turn = turns.take(&id).await;
     let look = machine.blocking(move |machine| look(machine, &id, terms)).await;
     drop(turn);
@@ -61,20 +62,20 @@ fn look(machine: &Machine, id: &InstanceId, terms: Terms) -> Result<Look> {
     Ok(Look { report: subject.report, blockers, demand })
 }
 
-/// Warns of the risk of a post-copy.
+/// Builds the warning that post-copy can lose the task's memory.
 fn risk(terms: Terms) -> Finding {
     let when = match terms.mode {
         MigrationMode::PostCopy => "",
         MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::StopCopy | MigrationMode::Never => {
-            "if it doesn't converge in time, "
+            "if pre-copy doesn't converge in time, "
         }
     };
     Finding {
         severity: Severity::Warning.into(),
         check: "PostCopy".into(),
         message: format!(
-            "{when}it runs on the target before all of its memory has come; if the source is lost before that, \
-             the task loses its memory and is restarted by its policy"
+            "{when}the task resumes on the target before all of its memory has arrived; if the source node fails before then, \
+            the task loses its memory and is restarted according to its restart policy"
         ),
     }
 }

@@ -1,8 +1,8 @@
-//! Archives: named streams of bytes, cut into chunks. A container takes everything along in them but its memory: a
-//! note, CRIU's images, its own files, its logs, its volumes and its tmpfs mounts.
+//! Archives: named byte streams, split into chunks. They carry all of a container's state except its memory
+//! pages: metadata, CRIU images, writable layer, logs, volumes and tmpfs mounts.
 //!
-//! The contents of an archive have checksums of their own (see [`container_checkpoint::files`]). This module only
-//! makes sure that a stream that breaks is an error, and never looks like a short archive.
+//! Archive contents have their own checksums (see [`container_checkpoint::files`]). This module only ensures
+//! that a broken stream is an error and is never mistaken for a short archive.
 
 use super::coding::unpack;
 use super::{CHUNK_BYTES, Item, Outbox};
@@ -18,65 +18,65 @@ use std::io::{Error, Read, Write};
 use std::path::PathBuf;
 use tokio::sync::mpsc;
 
-/// What the target must know beside the files.
+/// Task state that the target needs in addition to memory and files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Note {
     /// When the source froze the container, in Unix µs.
     pub(crate) frozen_us: u64,
-    /// What the container's probes have said.
+    /// The main container's health probe state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) health: Option<Record>,
-    /// Its connections to and from the outside, and on which nodes they hang.
+    /// The task's external connections, and the node that does NAT for each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) flows: Vec<Flow>,
-    /// The containers beside the main one, by their names.
+    /// Metadata of the secondary containers, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) companions: BTreeMap<String, CompanionNote>,
 }
 
-/// What the target must know of a container beside the main one.
+/// State of a secondary container that the target needs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CompanionNote {
-    /// What the container's probes have said.
+    /// The container's health probe state.
     pub(crate) health: Option<Record>,
-    /// How the container has ended, if the task runs on without it. Then only its logs are sent.
+    /// Set if the container has exited and the task runs on without it. Only its logs are sent in that case.
     pub(crate) finished: Option<Finished>,
 }
 
-/// The checksums of the trees and volumes, by the names of their archives.
+/// Checksums of file trees and volumes, by archive name.
 pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums>;
 
-/// The name of the archive with the [`Note`]. Once the task is frozen it comes first, before all other archives.
+/// Name of the archive that holds the [`Note`]. It is the first archive sent after the task is frozen.
 pub(crate) const NOTE: &str = "note";
 
-/// The name of the archive with CRIU's images.
+/// Name of the archive that holds the CRIU images.
 pub(super) const CHECKPOINT: &str = "checkpoint";
 
-/// Which part of a container an archive has.
+/// Identifies an archive by the part of a container's state that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Archive {
     /// The [`Note`], as JSON.
     Note,
-    /// The [`TreeChecksums`], as JSON. They are sent only with `verify: contents`.
+    /// The [`TreeChecksums`], as JSON. Sent only with `verify: contents`.
     Checksums,
-    /// CRIU's images.
+    /// The CRIU images.
     Checkpoint,
-    /// What the container has written to its root file system.
+    /// The writable layer of the container's root filesystem.
     Files,
-    /// What the container has printed.
+    /// The container's output log.
     Log,
-    /// What the container before the last restart has printed.
+    /// The container's output log from before its last restart.
     PreviousLog,
-    /// The content of the tmpfs that the container has at this path.
+    /// The contents of the tmpfs mounted at this path in the container.
     Tmpfs(PathBuf),
     /// The blocks of the task's volume with this name.
     Blocks(String),
-    /// A part of the companion with this name. All other archives belong to the main container, or to the whole task.
+    /// An archive of the named sidecar. All other archives belong to the main container or to the whole task.
     Of(String, Box<Archive>),
 }
 
 impl Archive {
-    /// This part of a companion, or of the main container if none is named.
+    /// Scopes the archive to the named sidecar, or to the main container for `None`.
     pub(crate) fn of(self, companion: Option<&str>) -> Archive {
         match companion {
             Some(name) => Archive::Of(name.into(), Box::new(self)),
@@ -84,12 +84,13 @@ impl Archive {
         }
     }
 
-    /// The reverse of [`Archive::of`].
+    /// Splits the archive into its sidecar name, if any, and the unscoped archive. Inverse of
+    /// [`Archive::of`].
     pub(crate) fn split(&self) -> (Option<&str>, &Archive) {
         if let Archive::Of(name, part) = self { (Some(name), part) } else { (None, self) }
     }
 
-    /// How a message about a difference names a volume, or begins the path of a file.
+    /// Returns the volume name or file path prefix to use in checksum mismatch errors.
     pub(crate) fn label(&self) -> String {
         match self {
             Archive::Files => "file ".to_owned(),
@@ -100,12 +101,12 @@ impl Archive {
         }
     }
 
-    /// Whether the archive has a log. Logs are written by the shim, not by the container.
+    /// Returns whether the archive holds a log. Logs are written by the shim, not by the container.
     pub(crate) fn is_log(&self) -> bool {
         matches!(self.split().1, Archive::Log | Archive::PreviousLog)
     }
 
-    /// Which of a container's processes may write to these files while they are read.
+    /// Returns the PIDs among `tasks` that may write to the archive's files while they are read.
     pub(crate) fn writers<'t>(&self, tasks: &'t [i32]) -> &'t [i32] {
         if self.is_log() { &[] } else { tasks }
     }
@@ -137,7 +138,7 @@ impl std::str::FromStr for Archive {
                 Some((companion, part)) if !part.starts_with("container:") => {
                     Ok(part.parse::<Archive>()?.of(Some(companion)))
                 }
-                Some(_) | None => bail!("the source sends {name:?}, which is no part of a container"),
+                Some(_) | None => bail!("invalid container archive name {name:?}"),
             },
             None if name == NOTE => Ok(Archive::Note),
             None if name == CHECKPOINT => Ok(Archive::Checkpoint),
@@ -145,7 +146,7 @@ impl std::str::FromStr for Archive {
             None if name == "files" => Ok(Archive::Files),
             None if name == "log" => Ok(Archive::Log),
             None if name == "previous log" => Ok(Archive::PreviousLog),
-            Some(_) | None => bail!("the source sends {name:?}, which this version doesn't know"),
+            Some(_) | None => bail!("the source sent archive {name:?}, which this agent version does not support"),
         }
     }
 }
@@ -162,7 +163,7 @@ impl ArchiveWriter {
         ArchiveWriter { outbox, name, buffer: Vec::new() }
     }
 
-    /// Completes the archive.
+    /// Sends the buffered data as the archive's last chunk.
     pub(crate) fn finish(mut self) -> Result<()> {
         self.send(true)
     }
@@ -184,27 +185,26 @@ impl Write for ArchiveWriter {
         Ok(part.len())
     }
 
-    /// Does nothing: small writes are collected until they fill a chunk.
+    /// No-op: writes are buffered until they fill a chunk.
     fn flush(&mut self) -> std::io::Result<()> {
         Ok(())
     }
 }
 
-/// Reads one archive while its chunks arrive. The archive ends only with [`Part::Done`]; if the stream breaks before
-/// that, reading is an error.
+/// Reads one archive as its chunks arrive. Only [`Part::Done`] ends the archive; a stream that breaks earlier
+/// causes a read error.
 pub(crate) struct Reader {
     chunks: mpsc::Receiver<Part>,
     current: Bytes,
     done: bool,
 }
 
-/// What the reader of an archive is given.
+/// Input to an archive's [`Reader`].
 pub(crate) enum Part {
-    /// More bytes, as they have arrived.
+    /// A chunk of data, still encoded as received.
     Data {
-        /// How the bytes are coded: a number of `Coding`.
+        /// The `Coding` of the data, as its protobuf value.
         coding: i32,
-        /// The coded bytes.
         data: Bytes,
     },
     /// The archive is complete.
@@ -225,7 +225,7 @@ impl Read for Reader {
                     self.current = unpack(coding, data, CHUNK_BYTES).map_err(Error::other)?;
                 }
                 Some(Part::Done) => self.done = true,
-                None => return Err(Error::other("the stream ended too early")),
+                None => return Err(Error::other("the archive stream ended unexpectedly")),
             }
         }
         let count = to.len().min(self.current.len());

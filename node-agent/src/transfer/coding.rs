@@ -1,7 +1,7 @@
-//! Turns pages of memory into messages and back.
+//! Encodes memory pages as messages, and decodes them.
 //!
-//! Nothing in a message is trusted. Its runs must be addresses that a process can have, its data must fill them
-//! exactly, and the checksum must fit both.
+//! Messages are untrusted. The page runs must be valid user-space addresses, the data must fill them exactly,
+//! and the checksum must match both.
 
 use super::CHUNK_BYTES;
 use agent_core::compression::{Choice, Coding as How};
@@ -10,64 +10,57 @@ use container_checkpoint::{PAGE_BYTES, Ranges, Span};
 use dray_proto::v1::{Coding, MigratePages, PageRun};
 use std::time::Instant;
 
-/// The end of a process's addresses, on x86-64 without five-level page tables.
+/// End of the user address space on x86-64 without five-level paging.
 const ADDRESS_MAX: u64 = 1 << 47;
-/// The compression level of zstd: the fastest of the positive ones.
+/// The fastest positive zstd compression level.
 const ZSTD_LEVEL: i32 = 1;
-/// Data shorter than this isn't compressed.
+/// Minimum data size for compression, in bytes.
 const PACKED_BYTES_MIN: usize = 4096;
 
-/// Some of the memory of one process.
+/// A set of memory pages of one process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pages {
-    /// The process's number within the container.
+    /// The process number: container index and PID within the container.
     pub(crate) process: u32,
-    /// The addresses of the pages.
+    /// The address ranges of the pages.
     pub(crate) ranges: Ranges,
-    /// The content of the pages, in the order of their addresses.
+    /// The page contents, in address order.
     pub(crate) data: Bytes,
 }
 
-/// Why a message can't be turned into pages.
+/// Why a page message can't be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodingError {
-    /// A run lies outside of every address space, is empty, or overlaps the run before it.
-    #[error("pages at {first:#x} + {count} are no addresses of a process")]
+    /// A run is outside the user address space, is empty, or overlaps the previous run.
+    #[error("invalid page range: {count} pages at page number {first:#x}")]
     Address {
-        /// The number of the run's first page.
+        /// Page number at which the run starts.
         first: u64,
-        /// How many pages the run has.
         count: u32,
     },
-    /// The message has more pages than any sender may put into one.
-    #[error("a message of {bytes} bytes of pages is too large")]
+    /// The message has more pages than the protocol allows.
+    #[error("page message of {bytes} bytes is too large")]
     TooLarge {
-        /// The length of its pages.
         bytes: u64,
     },
-    /// There is more data than the runs have room for, or less.
-    #[error("{got} bytes came for pages of {wanted} bytes")]
+    /// The data length doesn't match the page runs.
+    #[error("page data length mismatch: got {got} bytes, expected {wanted}")]
     Length {
-        /// How many bytes there are.
         got: usize,
-        /// How many bytes the runs need.
         wanted: u64,
     },
-    /// This version doesn't know the coding.
-    #[error("pages are coded in a way ({0}) that this version of the agent doesn't know")]
+    #[error("unsupported page encoding ({0})")]
     Unknown(i32),
-    /// The data can't be decompressed.
-    #[error("decompress pages")]
+    #[error("failed to decompress pages")]
     Decompress(#[source] std::io::Error),
-    /// The data or the runs aren't those that were sent.
-    #[error("the checksum of pages of process {process} is wrong")]
+    /// The data or the runs were corrupted in transit.
+    #[error("checksum mismatch in pages of process {process}")]
     Checksum {
-        /// The process that they are of.
         process: u32,
     },
 }
 
-/// Makes the message of some pages. Their data is compressed if that is faster.
+/// Encodes pages as a message, compressing the data if that speeds up the transfer.
 pub(crate) fn encode(pages: Pages, choice: &mut Choice) -> MigratePages {
     let runs = runs(&pages.ranges);
     let checksum = checksum(pages.process, &runs, &pages.data);
@@ -75,8 +68,8 @@ pub(crate) fn encode(pages: Pages, choice: &mut Choice) -> MigratePages {
     MigratePages { process: pages.process, runs, data, coding: coding.into(), checksum }
 }
 
-/// Compresses data if that is faster. Short data is left as it is, because it says nothing about how well compression
-/// works.
+/// Compresses data if that speeds up the transfer. Short data is left uncompressed, because it would be a
+/// poor sample of compression performance.
 pub(super) fn pack(data: Bytes, choice: &mut Choice) -> (Coding, Bytes) {
     if data.len() < PACKED_BYTES_MIN {
         return (Coding::Raw, data);
@@ -88,7 +81,7 @@ pub(super) fn pack(data: Bytes, choice: &mut Choice) -> (Coding, Bytes) {
     packed.map_or((Coding::Raw, data), |packed| (Coding::Zstd, packed))
 }
 
-/// Compresses data, unless that doesn't make it shorter.
+/// Compresses data. Returns `None` if the result is not smaller.
 fn compress(data: &Bytes, choice: &mut Choice) -> Option<Bytes> {
     let began = Instant::now();
     let packed = zstd::bulk::compress(data, ZSTD_LEVEL).ok()?;
@@ -96,7 +89,7 @@ fn compress(data: &Bytes, choice: &mut Choice) -> Option<Bytes> {
     (packed.len() < data.len()).then(|| packed.into())
 }
 
-/// Takes the pages out of a message, and checks them.
+/// Decodes and validates the pages in a message.
 pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
     let ranges = ranges(&message.runs)?;
     let wanted = ranges.bytes();
@@ -112,7 +105,7 @@ pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
     Ok(Pages { process: message.process, ranges, data })
 }
 
-/// Undoes [`pack`]. An error if there are more than `most` bytes.
+/// Reverses [`pack`]. Fails if the decompressed data exceeds `most` bytes.
 pub(super) fn unpack(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
     match Coding::try_from(coding) {
         Ok(Coding::Raw) => Ok(data),
@@ -121,9 +114,9 @@ pub(super) fn unpack(coding: i32, data: Bytes, most: usize) -> Result<Bytes, Cod
     }
 }
 
-/// Writes ranges of addresses as runs of pages, for a message.
+/// Converts address ranges to the page runs used in messages.
 pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
-    // The count of a run has 32 bits, which is 16 TiB of pages.
+    // A run's page count is 32 bits, which covers 16 TiB.
     let most = u64::from(u32::MAX);
     let parts = ranges.iter().flat_map(|span| {
         let (first, end) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
@@ -135,7 +128,8 @@ pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
     parts.collect()
 }
 
-/// Reads the runs of pages of a message, and checks that they are addresses of a process in ascending order.
+/// Converts a message's page runs to address ranges, checking that they are valid user-space addresses in
+/// ascending order.
 pub(crate) fn ranges(runs: &[PageRun]) -> Result<Ranges, CodingError> {
     let mut ranges = Ranges::new();
     let mut from = 0;
@@ -174,7 +168,7 @@ mod tests {
         }
     }
 
-    /// A link so slow that everything is compressed.
+    /// Returns the compression policy for a link so slow that everything is compressed.
     fn slow() -> Choice {
         let mut choice = Choice::default();
         choice.sent(1000, Duration::from_secs(1));
@@ -217,16 +211,16 @@ mod tests {
 
     #[test]
     fn what_is_damaged_or_forged_is_refused() {
-        check(|m| m.data = m.data.slice(1..), "12287 bytes came for pages of 12288");
+        check(|m| m.data = m.data.slice(1..), "got 12287 bytes, expected 12288");
         check(|m| m.data = m.data.iter().map(|byte| byte ^ 4).collect::<Vec<_>>().into(), "checksum");
         check(|m| m.runs[0].first = 9, "checksum");
         check(|m| m.process = 8, "checksum");
         check(|m| m.coding = 9, "(9)");
         check(|m| m.coding = Coding::Zstd.into(), "decompress");
-        check(|m| m.runs[1].first = u64::MAX, "no addresses");
-        check(|m| m.runs[1].first = 1 << 35, "no addresses");
-        check(|m| m.runs.swap(0, 1), "no addresses");
-        check(|m| m.runs[0].count = 0, "no addresses");
+        check(|m| m.runs[1].first = u64::MAX, "invalid page range");
+        check(|m| m.runs[1].first = 1 << 35, "invalid page range");
+        check(|m| m.runs.swap(0, 1), "invalid page range");
+        check(|m| m.runs[0].count = 0, "invalid page range");
         check(|m| m.runs[0].count = 257, "too large");
     }
 
@@ -242,7 +236,7 @@ mod tests {
     fn runs_and_ranges_are_the_same() {
         let some: Ranges = [Span::new(0x1000, 0x2000), Span::new(0x4000, 0x1_0000)].into_iter().collect();
         assert_eq!(ranges(&runs(&some)).unwrap(), some);
-        // More pages than a run can count.
+        // More pages than fit in one run's count.
         let whole: Ranges = [Span::new(0, ADDRESS_MAX)].into_iter().collect();
         assert_eq!(ranges(&runs(&whole)).unwrap(), whole);
         assert_eq!(runs(&whole).len(), 9);

@@ -1,4 +1,4 @@
-//! The source's outbox: everything that goes to the target is put in here, and goes in that order.
+//! The source's outbox: the ordered queue for all data sent to the target.
 
 use super::archive::Archive;
 use super::coding::{self, Pages};
@@ -23,36 +23,35 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// How many bytes must have been sent before the speed of the link can be told.
+/// Minimum number of bytes in a sample of the link's bandwidth.
 const SAMPLE_BYTES: u64 = 4 << 20;
 
-/// One thing for the target.
+/// An item queued for the target.
 #[derive(Debug)]
 pub(crate) enum Item {
-    /// Pages of memory.
     Pages(Pages),
-    /// Pages that the process doesn't have any more.
+    /// Pages that the process no longer has.
     Drop { process: u32, ranges: Ranges },
-    /// Mappings whose pages go through this outbox. CRIU's images have none of them.
+    /// Mappings whose pages are sent through the outbox and excluded from the CRIU images.
     Carried { process: u32, ranges: Ranges },
-    /// Pages that the target fetches later, when the task runs there.
+    /// Pages that the target fetches by post-copy after the task resumes.
     Missing { process: u32, ranges: Ranges },
-    /// A process that has ended, or runs another program now: none of its old pages are of use.
+    /// A process that has exited or called `exec`, so all of its earlier pages are obsolete.
     Forget { process: u32 },
-    /// A part of an archive. `last` says that the archive is complete.
+    /// A chunk of an archive. `last` marks the final chunk.
     Chunk { archive: String, data: Bytes, last: bool },
-    /// The end of a round: the target says when it has stored everything up to here.
+    /// The end of a pre-copy round. The target acknowledges it after storing all earlier items.
     Round { number: u32 },
     /// The task is about to be frozen.
     Freezing,
     /// The end of the transfer. Nothing may follow.
     End,
-    /// The transfer has failed, for this reason. Nothing may follow.
+    /// The transfer failed for the given reason. Nothing may follow.
     Failure(String),
 }
 
 impl Item {
-    /// How many bytes of memory, files or CRIU's images the item has.
+    /// Returns the item's uncompressed payload size in bytes.
     fn content_bytes(&self) -> u64 {
         match self {
             Item::Pages(pages) => pages.data.len() as u64,
@@ -69,14 +68,14 @@ impl Item {
     }
 }
 
-/// Takes items for the target from several threads. Cheap to clone.
+/// Queues items for the target from multiple threads. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Outbox {
     items: mpsc::Sender<Item>,
-    /// The queues of further connections. They take pages only.
+    /// Queues of the parallel memory streams, which carry only pages.
     lanes: Arc<Mutex<Vec<mpsc::Sender<Item>>>>,
-    /// Whether all pages must go over the first connection until the round ends, because a process has become
-    /// another.
+    /// Whether all pages must use the main connection until the round ends, because a process has exited or
+    /// been replaced.
     in_order: Arc<AtomicBool>,
     sent: Arc<Counters>,
     pacer: Pacer,
@@ -84,19 +83,19 @@ pub(crate) struct Outbox {
     runtime: Handle,
 }
 
-/// How many bytes have been handed to the connections, by kind.
+/// Bytes passed to the connections, by payload type.
 #[derive(Debug, Default)]
 struct Counters {
     memory: AtomicU64,
     files: AtomicU64,
     checkpoint: AtomicU64,
-    /// All kinds together, before compression.
+    /// Total of all payload types, before compression.
     content: AtomicU64,
 }
 
 impl Outbox {
-    /// Makes an outbox, and the stream of messages that comes out of it. `first` is the first message. Once `cancel`
-    /// is cancelled, the outbox takes nothing more. Must be called on the async runtime.
+    /// Creates an outbox and its outgoing message stream, which starts with `first`. After `cancel` fires,
+    /// the outbox rejects new items. Must be called on the async runtime.
     pub(crate) fn new(
         first: MigrateRequest,
         pacer: Pacer,
@@ -105,7 +104,7 @@ impl Outbox {
         Self::coded(first, pacer, cancel, Choice::default())
     }
 
-    /// Makes an outbox whose messages stay on this node. It neither compresses them nor limits their rate.
+    /// Creates an outbox for messages that stay on this node, without compression or rate limiting.
     pub(crate) fn here(
         first: MigrateRequest,
         cancel: &CancellationToken,
@@ -133,7 +132,8 @@ impl Outbox {
         (outbox, stream)
     }
 
-    /// Makes the queue and the stream of messages of a further connection. It is used after [`Outbox::add_lane`].
+    /// Creates the queue and message stream for a parallel memory stream. It stays unused until
+    /// [`Outbox::add_lane`] is called.
     pub(crate) fn lane(
         &self,
         first: MigrateRequest,
@@ -141,18 +141,18 @@ impl Outbox {
         encoded(first, self.sent.clone(), self.pacer.clone(), Choice::default())
     }
 
-    /// Lets pages go over a further connection, too.
+    /// Starts sending pages over an additional memory stream.
     pub(crate) fn add_lane(&self, lane: mpsc::Sender<Item>) {
         self.lock().push(lane);
     }
 
-    /// Lets everything go over the first connection again. The caller must have waited until the target has stored
-    /// what went over the others.
+    /// Routes all items over the main connection again. The caller must first wait until the target has
+    /// stored everything sent on the parallel streams.
     pub(crate) fn close_lanes(&self) {
         self.lock().clear();
     }
 
-    /// Begins a round. Everything of the round before has arrived.
+    /// Starts a new round. The target must have received all data of the previous round.
     pub(crate) fn begin_round(&self) {
         self.in_order.store(false, Ordering::Relaxed);
     }
@@ -161,9 +161,9 @@ impl Outbox {
         self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Chooses the connection for an item. Pages go where the queue has the most room: within a round no page is sent
-    /// twice, and none is both dropped and sent, so their order doesn't matter. Everything else goes over the first
-    /// connection.
+    /// Picks the connection for an item. Pages go to the queue with the most free capacity. Their order
+    /// doesn't matter, because within a round no page is sent twice, or both dropped and sent. All other
+    /// items use the main connection.
     fn way(&self, item: &Item) -> mpsc::Sender<Item> {
         match item {
             Item::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
@@ -187,7 +187,7 @@ impl Outbox {
         }
     }
 
-    /// How many bytes have been handed to the connections so far, by kind.
+    /// Returns the bytes passed to the connections so far, by payload type.
     pub(crate) fn sent(&self) -> SentBytes {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SentBytes {
@@ -197,45 +197,45 @@ impl Outbox {
         }
     }
 
-    /// How many bytes have been encoded so far, before compression.
+    /// Returns the bytes encoded so far, before compression.
     pub(crate) fn content(&self) -> u64 {
         self.sent.content.load(Ordering::Relaxed)
     }
 
-    /// Puts something in, and waits until there is room for it. For threads that may block.
+    /// Queues an item, blocking the thread while the queue is full.
     pub(crate) fn put(&self, item: Item) -> Result<()> {
         self.runtime.block_on(self.announce(item))
     }
 
-    /// Puts something in, and waits until there is room for it. For async tasks.
+    /// Queues an item, waiting asynchronously while the queue is full.
     pub(crate) async fn announce(&self, item: Item) -> Result<()> {
         let way = self.way(&item);
         tokio::select! {
-            // After a cancelled migration nobody needs the item.
-            () = self.cancel.cancelled() => bail!("no longer wanted"),
+            // Cancel-safe: the item is not needed after a cancellation.
+            () = self.cancel.cancelled() => bail!("transfer canceled"),
             sent = way.send(item) => sent.ok().context("the target closed the stream"),
         }
     }
 
-    /// Lets everything go as fast as the link can, from now on: the task is frozen, or is to be frozen at once.
+    /// Removes the bandwidth limit, because the task is frozen or must be frozen immediately.
     pub(crate) fn lift_limit(&self) {
         self.pacer.lifted.store(true, Ordering::Relaxed);
     }
 
-    /// Tells the target why the transfer has failed.
+    /// Sends the reason for a failed transfer to the target.
     pub(crate) async fn fail(&self, reason: String) {
-        // If the target is gone, it needs no reason.
+        // The send fails only if the target has disconnected.
         let _ = self.items.send(Item::Failure(reason)).await;
     }
 
-    /// Begins an archive. What is written to the result goes into it.
+    /// Starts an archive with the given name and returns its writer.
     pub(crate) fn archive(&self, name: String) -> ArchiveWriter {
         ArchiveWriter::new(self.clone(), name)
     }
 }
 
-/// Makes a queue, and the stream of messages that comes out of it. `first` is the first message. The others are
-/// limited to the rate that `pacer` allows, and counted in `sent`.
+/// Spawns an encoder, and returns its input queue and its message stream, which starts with `first`. Later
+/// messages are rate-limited by `pacer` and counted in `sent`.
 fn encoded(
     first: MigrateRequest,
     sent: Arc<Counters>,
@@ -274,7 +274,7 @@ impl Counters {
     }
 }
 
-/// Turns items into messages, on a thread of its own. The thread ends when the queue or the stream is closed.
+/// Encodes items into messages on a dedicated thread, which exits when the queue or the stream is closed.
 struct Encoder {
     messages: mpsc::Sender<MigrateRequest>,
     counters: Arc<Counters>,
@@ -322,8 +322,8 @@ impl Encoder {
         message
     }
 
-    /// Passes a message on to the stream. Measures how long that took, because a stream that is full waits for the
-    /// link.
+    /// Passes a message to the stream. Time spent blocked on a full stream is time waiting for the link, and
+    /// feeds the bandwidth estimate.
     fn send(&mut self, message: MigrateRequest) -> Result<()> {
         let bytes = payload(&message);
         let waited = Instant::now();
@@ -338,7 +338,7 @@ impl Encoder {
     }
 }
 
-/// Measures how fast the link is.
+/// Measures the bandwidth of the link.
 struct Window {
     began: Instant,
     bytes: u64,
@@ -350,9 +350,9 @@ impl Window {
         Window { began: Instant::now(), bytes: 0, waited: Duration::ZERO }
     }
 
-    /// Adds a message. Returns how many bytes went over the link, and in what time, once there are enough of them.
-    /// Returns nothing if less than half of that time was spent on waiting for the link: then the link could have
-    /// been faster.
+    /// Records a message. Once the sample is large enough, returns its bytes and duration. Returns `None` if
+    /// less than half of that time was spent waiting for the link, because the link was then not the
+    /// bottleneck.
     fn add(&mut self, bytes: u64, waited: Duration) -> Option<(u64, Duration)> {
         self.bytes += bytes;
         self.waited += waited;
@@ -365,7 +365,7 @@ impl Window {
     }
 }
 
-/// What kind of content a message has.
+/// The type of a message's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Memory,
@@ -373,7 +373,7 @@ enum Kind {
     Checkpoint,
 }
 
-/// How many bytes of content a message has. The source and the target both count them, and compare the sums at the
+/// Returns a message's payload size in bytes. Source and target both sum these and compare the totals at the
 /// end.
 pub(crate) fn payload(message: &MigrateRequest) -> u64 {
     content(message).map_or(0, |(_, bytes)| bytes)
@@ -400,7 +400,7 @@ fn content(message: &MigrateRequest) -> Option<(Kind, u64)> {
     }
 }
 
-/// Limits the rate of one stream: by a limit of its own, and by one that all streams of this node share.
+/// Rate limiter for one stream. Applies a per-stream limit and a limit shared by all streams of the node.
 #[derive(Debug, Clone)]
 pub(crate) struct Pacer {
     own: Arc<Mutex<Pace>>,
@@ -410,19 +410,19 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// The limit of the whole node, in bytes per second.
+    /// Creates the node-wide pacer, with a limit in bytes per second.
     pub(crate) fn of_node(limit: Option<u64>) -> Pacer {
         let pace = |limit| Arc::new(Mutex::new(Pace::new(limit)));
         Pacer { own: pace(None), node: pace(limit), lifted: Arc::default(), epoch: Instant::now() }
     }
 
-    /// A pacer for one stream: the node's limit and one of its own, in bytes per second.
+    /// Derives a pacer for one stream, which shares the node's limit and adds its own, in bytes per second.
     pub(crate) fn limited(&self, limit: Option<u64>) -> Pacer {
         let own = Arc::new(Mutex::new(Pace::new(limit)));
         Pacer { own, lifted: Arc::default(), ..self.clone() }
     }
 
-    /// Takes leave to send so many bytes. Returns how long to wait before that.
+    /// Reserves bandwidth for `bytes`. Returns how long to wait before sending them.
     pub(crate) fn take(&self, bytes: u64) -> Duration {
         if self.lifted.load(Ordering::Relaxed) {
             return Duration::ZERO;
@@ -469,7 +469,7 @@ mod tests {
         assert_eq!(counted.sent().total(), CHUNK_BYTES as u64 + 8);
     }
 
-    /// What the source compresses, the target's reader gets whole.
+    /// The target's reader recovers the data that the source compressed.
     #[tokio::test]
     async fn over_a_slow_link_archives_are_compressed() {
         let (messages, mut stream) = mpsc::channel(MESSAGES);
@@ -483,7 +483,7 @@ mod tests {
         assert!(encoder.bytes == payload(&message) && encoder.bytes < CHUNK_BYTES as u64 / 10);
         assert_eq!(encoder.counters.content.load(Ordering::Relaxed), files.len() as u64);
         encoder.messages.send(message).await.unwrap();
-        let Some(Message::Chunk(chunk)) = stream.recv().await.unwrap().message else { panic!("a chunk") };
+        let Some(Message::Chunk(chunk)) = stream.recv().await.unwrap().message else { panic!("expected a chunk") };
         let (to, from) = mpsc::channel(2);
         to.send(Part::Data { coding: chunk.coding, data: chunk.data }).await.ok().unwrap();
         to.send(Part::Done).await.ok().unwrap();
@@ -505,10 +505,10 @@ mod tests {
         let (lane, _messages) = mpsc::channel(QUEUE_ITEMS + 1);
         outbox.add_lane(lane.clone());
         let takes_lane = |item: &Item| outbox.way(item).same_channel(&lane);
-        assert!(takes_lane(&pages(1)), "it has the most room");
+        assert!(takes_lane(&pages(1)), "pages should use the queue with the most capacity");
         assert!(!takes_lane(&Item::Drop { process: 1, ranges: Ranges::new() }));
         assert!(!takes_lane(&Item::Forget { process: 1 }));
-        assert!(!takes_lane(&pages(1)), "it must come after the word about its process");
+        assert!(!takes_lane(&pages(1)), "pages must stay ordered after the process's Forget message");
         outbox.begin_round();
         assert!(takes_lane(&pages(1)));
         outbox.close_lanes();

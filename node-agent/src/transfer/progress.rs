@@ -1,4 +1,4 @@
-//! How far moves have come. The leader shows it to users.
+//! Progress of running migrations, which the leader shows to users.
 
 use super::Outbox;
 use dray_model::ids::MigrationId;
@@ -6,49 +6,49 @@ use dray_model::migration::Progress;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// The moves from and to this node that are under way. Cheap to clone.
+/// Progress of all migrations to and from this node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Transfers(watch::Sender<BTreeMap<MigrationId, Watched>>);
 
 impl Transfers {
-    /// Says how a move goes. This replaces what was said of it before.
+    /// Publishes a migration's progress, replacing the previous value.
     pub(crate) fn show(&self, migration: MigrationId, watched: Watched) {
         self.0.send_modify(|all| drop(all.insert(migration, watched)));
     }
 
-    /// Removes a move that is over.
+    /// Removes a finished migration.
     pub(crate) fn forget(&self, migration: MigrationId) {
         self.0.send_modify(|all| drop(all.remove(&migration)));
     }
 
-    /// A receiver that wakes when a move changes, begins or ends.
+    /// Subscribes to migrations starting, progressing and ending.
     pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<MigrationId, Watched>> {
         self.0.subscribe()
     }
 }
 
-/// The progress of one move, which can be asked for at any moment.
+/// The progress of one migration, which can be sampled at any time.
 #[derive(Debug, Clone)]
 pub(crate) struct Watched {
-    /// The progress when the last round was decided on.
+    /// Progress as of the last pre-copy decision.
     decided: Progress,
-    /// The outbox that counts what has been sent since. There is none when this node fetches memory after a
+    /// The outbox whose counters give the bytes sent since. `None` when this node is fetching memory by
     /// post-copy.
     outbox: Option<Outbox>,
 }
 
 impl Watched {
-    /// A move that this node sends through an outbox.
+    /// Creates the progress of an outgoing migration.
     pub(crate) fn sending(decided: Progress, outbox: &Outbox) -> Watched {
         Watched { decided, outbox: Some(outbox.clone()) }
     }
 
-    /// Memory that this node fetches after a post-copy.
+    /// Creates the progress of a post-copy fetch on the target.
     pub(crate) fn fetching(remaining_bytes: u64) -> Watched {
         Watched { decided: Progress { remaining_bytes, ..Progress::default() }, outbox: None }
     }
 
-    /// The progress now.
+    /// Returns the current progress.
     pub(crate) fn now(&self) -> Progress {
         let Some(outbox) = &self.outbox else { return self.decided };
         let sent = outbox.sent();

@@ -1,18 +1,18 @@
-//! Byte streams over channels of messages, for threads that may block.
+//! Blocking `Read` and `Write` adapters over message channels.
 
 use bytes::Bytes;
 use std::io::{BufRead, BufReader, BufWriter, Error, Read, Result, Write};
 use tokio::sync::mpsc;
 
-/// How many bytes go into one message.
+/// Maximum payload size of one message, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A writer that sends everything as messages made by `message`. It waits while the channel is full.
+/// Returns a writer that wraps each chunk with `message` and sends it. Blocks while the channel is full.
 pub(super) fn chunk_writer<M>(to: mpsc::Sender<M>, message: fn(Bytes) -> M) -> impl Write {
     BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { to, message })
 }
 
-/// A reader of all chunks from a channel. An `Err` in the channel fails the read.
+/// Returns a reader over the chunks from a channel. An `Err` in the channel fails the read.
 pub(super) fn chunk_reader(chunks: mpsc::Receiver<Result<Bytes>>) -> impl BufRead {
     BufReader::new(ChunkReader { chunks, current: Bytes::new() })
 }
@@ -26,7 +26,7 @@ impl<M> Write for ChunkWriter<M> {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
         let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let message = (self.message)(Bytes::copy_from_slice(part));
-        self.to.blocking_send(message).map_err(|_| Error::other("the connection is closed"))?;
+        self.to.blocking_send(message).map_err(|_| Error::other("connection closed"))?;
         Ok(part.len())
     }
 

@@ -1,4 +1,4 @@
-//! Removes the volumes that the log gives up, and tells the leader when they are gone.
+//! Deletes the volumes that the cluster has discarded, and reports their deletion to the leader.
 
 use super::Volumes;
 use crate::handle::publish;
@@ -7,30 +7,30 @@ use dray_model::assignment::VolumeDuty;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The pause before a volume is tried again that can't be removed yet.
+/// Delay before retrying a failed volume deletion.
 const DISCARD_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Removes volumes as the assignment says, as long as the agent runs.
+/// Deletes the volumes that the assignment marks for deletion. Runs until the agent exits.
 pub(super) async fn keep(Volumes { machine, node, discarded, .. }: &Volumes) {
     let mut assignment = node.watch_assignment();
     loop {
         let assigned = assignment.borrow_and_update().clone();
         let (mut gone, mut missed) = (BTreeSet::new(), false);
-        // A volume is removed only on a leader's word. What an earlier agent has left in the ledger may be out of date.
+        // Delete volumes only on an assignment from a leader: the persisted assignment may be stale.
         let orders = assigned.volumes.iter().filter(|_| assigned.generation > 0);
         for (dir, _) in orders.filter(|(_, duty)| **duty == VolumeDuty::Discard) {
             let name = dir.clone();
             match machine.blocking(move |machine| discard(machine, &name)).await {
                 Ok(()) => drop(gone.insert(dir.clone())),
                 Err(error) => {
-                    tracing::debug!(volume = %dir, "remove the volume: {error:#}");
+                    tracing::debug!(volume = %dir, "failed to remove volume: {error:#}");
                     missed = true;
                 }
             }
         }
         publish(discarded, gone);
         tokio::select! {
-            // If the pause ends first, the change is still there when it is asked for again.
+            // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(DISCARD_RETRY_PAUSE), if missed => {}
         }

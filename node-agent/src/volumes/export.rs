@@ -1,7 +1,7 @@
-//! Sends volumes to a user as an archive, and makes volumes of one. A backup is such an archive.
+//! Exports volumes as an archive and imports volumes from one. Backups use the same format.
 //!
-//! An archive is [`MAGIC`], the length of the list of names as 2 bytes (little-endian), the volumes' names with a newline between
-//! them, and one snapshot (`snapshot.rs`).
+//! An archive consists of [`MAGIC`], the length of the name list (2 bytes, little-endian), the
+//! newline-separated volume names, and one snapshot (see `snapshot.rs`).
 
 use super::chunks::{chunk_reader, chunk_writer};
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
@@ -22,16 +22,17 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Says that an archive begins, and in which format.
+/// Identifies a volume archive and its format version.
 const MAGIC: [u8; 16] = *b"dray volumes v1\n";
 
-/// How long a task may move or be saved before its volume is exported. The client has the same patience.
+/// How long an export waits for the task's migration or checkpoint to finish. The client uses the same
+/// timeout.
 const MOVE_PATIENCE: Duration = Duration::from_secs(300);
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
 
 type Answers = mpsc::Sender<Result<VolumeChunk, Status>>;
 
-/// Sends volumes as they are at one moment. `dirs` has them by their names in the archive.
+/// Streams a point-in-time archive of volumes. `dirs` maps each name in the archive to its volume directory.
 pub(crate) fn export(
     volumes: Volumes,
     dirs: BTreeMap<String, VolumeDir>,
@@ -39,7 +40,7 @@ pub(crate) fn export(
     let (to, stream) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = send(&volumes, &dirs, &to) {
-            // If the receiver is gone, it needs no error.
+            // The send fails only if the client has disconnected.
             let _ = to.blocking_send(Err(Status::aborted(format!("{error:#}"))));
         }
     });
@@ -52,15 +53,15 @@ fn send(volumes: &Volumes, dirs: &BTreeMap<String, VolumeDir>, to: &Answers) -> 
     while dirs.values().any(|dir| volume_home(machine, dir).is_mounted() && is_moving(volumes, dir)) {
         ensure!(
             began.elapsed() < MOVE_PATIENCE && !to.is_closed(),
-            "its task is being moved or saved; repeat the command later"
+            "the volume's task is being migrated or checkpointed; try again later"
         );
         std::thread::sleep(LOOK_PAUSE);
     }
-    // After a migration, what is left here is out of date.
+    // After a migration, the data left on this node is stale.
     let assignment = volumes.node.assignment();
     let has_left =
         |dir| matches!(assignment.volumes.get(dir), Some(VolumeDuty::Discard | VolumeDuty::Keep { .. }));
-    ensure!(!dirs.values().any(has_left), "the volume has left this node; repeat the command");
+    ensure!(!dirs.values().any(has_left), "the volume is no longer on this node; try again");
     let inputs = dirs.values().map(|dir| snapshot_input(volumes, dir, Vec::new())).collect::<Result<_>>()?;
     let mut snapshotter =
         Snapshotter::open(inputs, &machine.bounds.reserve)?.lifting_io_limits(machine, dirs.values().next());
@@ -71,24 +72,24 @@ fn send(volumes: &Volumes, dirs: &BTreeMap<String, VolumeDir>, to: &Answers) -> 
     snapshotter.send(&mut out, &|| !to.is_closed())
 }
 
-/// Stores the volumes of an archive. If that fails, nothing is left of it.
+/// Creates volumes from an uploaded archive. On failure, nothing is left behind.
 pub(crate) async fn import(
     volumes: &Volumes,
     mut requests: Streaming<StoreVolumeRequest>,
 ) -> Result<StoreVolumeResponse, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Start(start)) = first else {
-        return Err(Status::invalid_argument("the first message must name the volume"));
+        return Err(Status::invalid_argument("the first message must identify the volume"));
     };
     let (to, chunks) = mpsc::channel(4);
     let store = volumes.machine.blocking(move |machine| store(machine, &start, &mut chunk_reader(chunks)));
-    // When this ends, the thread sees the end of the stream. If the thread has given up, nobody takes any more.
+    // When forwarding ends, the worker thread sees end of stream. If the worker has failed, the send fails.
     let forward = async move {
         loop {
             let message = match requests.message().await {
                 Ok(Some(StoreVolumeRequest { message: Some(Message::Chunk(chunk)) })) => Ok(chunk),
                 Ok(None) => return,
-                Ok(Some(_)) => Err(Error::other("the stream begins twice")),
+                Ok(Some(_)) => Err(Error::other("unexpected message after the start of the import stream")),
                 Err(status) => Err(Error::other(status.message().to_owned())),
             };
             let is_last = message.is_err();
@@ -107,11 +108,11 @@ fn store(
     start: &StoreVolumeStart,
     stream: &mut impl BufRead,
 ) -> Result<Vec<StoredVolume>> {
-    ensure!(!stream.fill_buf()?.is_empty(), "nothing was sent");
+    ensure!(!stream.fill_buf()?.is_empty(), "the volume archive is empty");
     let ids = read_ids(stream, start)?;
     let dir = |id| VolumeDir::new(id, start.created_ms, Epoch(0)).imported(start.number);
     let homes: Vec<Home> = ids.iter().map(|id| volume_home(machine, &dir(id))).collect();
-    ensure!(!homes.iter().any(Home::is_there), "this node has the volumes of this import already");
+    ensure!(!homes.iter().any(Home::is_there), "the volumes of this import already exist on this node");
     let sizes = unpack(machine, &homes, start.most_bytes, stream);
     if sizes.is_err() {
         homes.iter().try_for_each(Home::remove)?;
@@ -124,21 +125,21 @@ fn store(
     Ok(ids.iter().zip(sizes?).map(stored).collect())
 }
 
-/// Reads an archive's header. Returns the names that its volumes get.
+/// Reads an archive's header and returns the IDs to import its volumes as.
 fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<VolumeId>> {
     let StoreVolumeStart { task, name, .. } = start;
     ensure!(
         read_array(stream).ok() == Some(MAGIC),
-        "this is no archive of `clusterctl volume export`, or one of another format"
+        "not an archive created by `clusterctl volume export`, or an unsupported archive format"
     );
     let mut names = vec![0; u16::from_le_bytes(read_array(stream)?).into()];
-    stream.read_exact(&mut names).context("read the archive's header")?;
+    stream.read_exact(&mut names).context("failed to read the archive header")?;
     let names = String::from_utf8_lossy(&names);
     let mut names: Vec<&str> = names.split('\n').collect();
     if !name.is_empty() {
         ensure!(
             names.len() == 1,
-            "the archive has the volumes {}; name only the task: {task}",
+            "the archive contains multiple volumes ({}); specify only the task: {task}",
             names.join(", ")
         );
         names = vec![name];
@@ -146,31 +147,31 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
     let ids =
         names.iter().map(|name| format!("{task}/{name}").parse()).collect::<Result<Vec<VolumeId>, _>>()?;
     let distinct: BTreeSet<&str> = ids.iter().map(VolumeId::base_name).collect();
-    ensure!(distinct.len() == ids.len(), "the archive names a volume twice");
+    ensure!(distinct.len() == ids.len(), "the archive contains a duplicate volume name");
     Ok(ids)
 }
 
-/// Writes a snapshot into new images, and returns their sizes.
+/// Writes a snapshot to new volume images and returns their sizes.
 fn unpack(machine: &Machine, homes: &[Home], most_bytes: u64, stream: &mut impl BufRead) -> Result<Vec<u64>> {
     let open = |home: &Home| home.clear().and_then(|()| Ok(Target::open(&home.arriving(), most_bytes)?));
     let mut targets = homes.iter().map(open).collect::<Result<Vec<_>>>()?;
     let apply = |index: usize, round: &mut _| Ok(targets[index].apply(round).map(drop)?);
     read_snapshot(&mut machine.bounds.reserve.guard(&mut *stream), homes.len(), apply)?;
-    ensure!(stream.fill_buf()?.is_empty(), "there is something behind the end of the archive");
+    ensure!(stream.fill_buf()?.is_empty(), "unexpected data after the end of the archive");
     let finish = |(home, mut target): (&Home, Target)| {
         target.finish()?;
-        ensure!(is_volume(&home.arriving())?, "it has no file system as volumes have it");
-        fs::rename(home.arriving(), home.image()).context("name the volume's file")?;
+        ensure!(is_volume(&home.arriving())?, "the archive does not contain a valid volume filesystem");
+        fs::rename(home.arriving(), home.image()).context("failed to rename the volume image")?;
         sync_parent(&home.image())?;
         Ok(fs::metadata(home.image())?.len())
     };
     homes.iter().zip(targets).map(finish).collect()
 }
 
-/// The directory of a volume that a scheduler asks for.
+/// Parses a volume directory name from a scheduler's request.
 pub(crate) fn named(dir: &str) -> Result<VolumeDir> {
     match dir.parse() {
         Ok(dir) => Ok(dir),
-        Err(_) => bail!("the volume's name is malformed"),
+        Err(_) => bail!("invalid volume name"),
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps replicas of consistency groups that other nodes have.
+//! Stores replicas of other nodes' consistency groups.
 
 use super::Volumes;
 use super::chunks::chunk_reader;
@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 
 type Answers = mpsc::Sender<Result<CopyVolumeResponse, Status>>;
 
-/// The replica of one volume, as the assignment allows it.
+/// A volume replica that is assigned to this node.
 #[derive(Debug, Clone)]
 struct KeptReplica {
     dir: VolumeDir,
@@ -26,7 +26,7 @@ struct KeptReplica {
     idle_generation: Option<u64>,
 }
 
-/// Takes snapshots of a group from the node that has it, as long as that node sends any.
+/// Receives snapshots of a consistency group from the node that owns it, until that node closes the stream.
 pub(crate) async fn receive(
     volumes: Volumes,
     source: NodeName,
@@ -34,7 +34,7 @@ pub(crate) async fn receive(
 ) -> Result<ReceiverStream<Result<CopyVolumeResponse, Status>>, Status> {
     let first = requests.message().await?.and_then(|request| request.message);
     let Some(Message::Group(group)) = first else {
-        return Err(Status::invalid_argument("the first message must name the replicas"));
+        return Err(Status::invalid_argument("the first message must identify the replicas"));
     };
     let assigned = volumes.node.assignment();
     let members = group.members.iter().map(|member| kept(&assigned, member, &source));
@@ -57,16 +57,17 @@ pub(crate) async fn receive(
         };
         tokio::select! {
             () = forward => {}
-            // A source that is cut off from the cluster goes on sending, while a task here begins to use the copy.
+            // Stop on reassignment: a partitioned source keeps sending even after a task on this node starts
+            // using the replica.
             _ = assignment.wait_for(|now| has_changed(now)) => {}
         }
     });
     tokio::task::spawn_blocking(move || {
-        // The stream stays open until the error is on its way.
+        // Keep the stream open until the error has been queued.
         let mut stream = chunk_reader(chunks);
         if let Err(error) = take_all(&volumes, &members, &mut stream, &answers) {
             tracing::debug!(?members, "failed to store a snapshot: {error:#}");
-            // If the source is gone, it needs no answer.
+            // The send fails only if the source has disconnected.
             let _ = answers.blocking_send(Err(Status::aborted(format!("{error:#}"))));
         }
     });
@@ -75,13 +76,13 @@ pub(crate) async fn receive(
 
 fn kept(assignment: &Assignment, member: &ReplicaMember, source: &NodeName) -> Result<KeptReplica, Status> {
     let dir: VolumeDir =
-        member.dir.parse().map_err(|_| Status::invalid_argument("the copy's name is malformed"))?;
-    let unknown = || Status::failed_precondition(format!("no copy {dir} is kept here for {source}"));
+        member.dir.parse().map_err(|_| Status::invalid_argument("invalid replica name"))?;
+    let unknown = || Status::failed_precondition(format!("replica {dir} from {source} is not assigned to this node"));
     let size_bytes = kept_for(assignment, &dir, source).ok_or_else(unknown)?;
     Ok(KeptReplica { dir, size_bytes, idle_generation: member.idle_generation })
 }
 
-/// The size of a copy that is kept here for a node. `None` if it isn't, or no longer.
+/// Returns the size of a replica, or `None` if this node is not assigned to store it for `source`.
 fn kept_for(assignment: &Assignment, dir: &VolumeDir, source: &NodeName) -> Option<u64> {
     match assignment.volumes.get(dir)? {
         VolumeDuty::Keep { from, size_bytes } if from == source => Some(*size_bytes),
@@ -111,12 +112,12 @@ fn take_all(
         let assignment = volumes.node.assignment();
         let is_kept =
             |one: &KeptReplica| matches!(assignment.volumes.get(&one.dir), Some(VolumeDuty::Keep { .. }));
-        ensure!(members.iter().all(is_kept), "the replica is no longer kept here");
+        ensure!(members.iter().all(is_kept), "the replica is no longer assigned to this node");
         SecondCopy::commit(&mut group)?;
         let stored = |one: &KeptReplica| {
             (one.dir.clone(), ReplicationOutcome::Stored { at_ms, idle_generation: one.idle_generation })
         };
-        // In one step, so that one entry of the log has the whole group.
+        // Publish all members at once, so that a single Raft log entry covers the whole group.
         volumes.copied.send_modify(|outcomes| outcomes.extend(members.iter().map(stored)));
         say(answers, Answer::Stored(true))?;
     }
@@ -125,5 +126,5 @@ fn take_all(
 
 fn say(answers: &Answers, message: Answer) -> Result<()> {
     let answer = CopyVolumeResponse { message: Some(message) };
-    answers.blocking_send(Ok(answer)).context("the source is gone")
+    answers.blocking_send(Ok(answer)).context("the source has disconnected")
 }

@@ -1,10 +1,11 @@
-//! Sends snapshots of this node's consistency groups to the nodes that keep their replicas, and reports why that fails.
+//! Sends snapshots of this node's consistency groups to the nodes that store their replicas, and reports
+//! failures.
 //!
 //! ```text
-//! connect -> what the replica has -> snapshot -> committed -> pause -> snapshot -> ...
+//! connect -> replica's checksums -> snapshot -> committed -> wait -> snapshot -> ...
 //! ```
 //!
-//! When the task stops, the order changes, and a new connection sends one last snapshot.
+//! When the task stops, its replication assignment changes, and a new connection sends one final snapshot.
 
 use super::chunks::chunk_writer;
 use super::snapshot::Snapshotter;
@@ -32,21 +33,24 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-/// The pause after a failure, times the number of failures in a row, up to [`RETRY_STEPS_MAX`].
+/// Linear backoff step: the retry delay is this times the number of consecutive failures, up to
+/// [`RETRY_STEPS_MAX`] steps.
 const RETRY_STEP: Duration = Duration::from_secs(1);
 const RETRY_STEPS_MAX: u32 = 5;
-/// How many attempts in a row must fail before users are told. The other node may not have heard of its replica yet.
+/// Number of consecutive failures before the error is reported to users. The other node may not have received
+/// its replica assignment yet.
 const FAILURES_TO_REPORT: u32 = 3;
-/// How often a volume is looked at while nothing is sent: whether it is wanted, and still there.
+/// Interval between snapshots at which to check that replication is still assigned and the volume is still
+/// available.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
 
-/// The replica of a group that is kept up to date.
+/// Where and how often to replicate one consistency group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Order {
     node: NodeName,
     to: SocketAddr,
     every: Duration,
-    /// Whether no task can write, so that one snapshot is enough.
+    /// Whether no task can write to the volumes, so that one snapshot is enough.
     idle: bool,
     members: Vec<OrderMember>,
 }
@@ -58,7 +62,7 @@ struct OrderMember {
     generation: u64,
 }
 
-/// Keeps all second copies up to date that the assignment names.
+/// Keeps the remote replicas of this node's volumes up to date, as assigned.
 pub(super) async fn keep(volumes: &Volumes) {
     let mut assignment = volumes.node.watch_assignment();
     let mut sending: BTreeMap<VolumeDir, (Order, CancellationToken)> = BTreeMap::new();
@@ -98,14 +102,14 @@ pub(super) async fn keep(volumes: &Volumes) {
             });
         }
         tokio::select! {
-            // A task that has ended was cancelled before.
+            // A replicator exits only after it was canceled, so there is nothing to handle.
             changed = assignment.changed() => if changed.is_err() { return },
             Some(_) = tasks.join_next() => {}
         }
     }
 }
 
-/// The orders of an assignment, by group.
+/// Collects the replication specs in an assignment, by consistency group.
 fn orders(assignment: &Assignment) -> BTreeMap<VolumeDir, Order> {
     let mut orders = BTreeMap::new();
     for (dir, duty) in &assignment.volumes {
@@ -118,13 +122,13 @@ fn orders(assignment: &Assignment) -> BTreeMap<VolumeDir, Order> {
     orders
 }
 
-/// Carries out one order until it is cancelled.
+/// Replicates one consistency group until canceled.
 #[derive(Clone)]
 struct Replicator {
     volumes: Volumes,
     order: Order,
     cancel: CancellationToken,
-    /// How many attempts have failed since the last snapshot was committed.
+    /// Number of failed attempts since the last committed snapshot.
     failures: Arc<AtomicU32>,
 }
 
@@ -140,7 +144,7 @@ impl Replicator {
         }
     }
 
-    /// Returns the number of failures in a row.
+    /// Records a failed attempt and returns the number of consecutive failures.
     fn note_failure(&self, error: &anyhow::Error) -> u32 {
         let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let (volume, reason) =
@@ -167,13 +171,15 @@ impl Replicator {
         }
     }
 
-    /// Whether the task is between two states in which a snapshot can be taken: it is starting, stopping or migrating.
+    /// Returns whether a snapshot has to wait because the task is starting, stopping, migrating or being
+    /// checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
         let is_mounted = self.order.members.iter().any(|one| volume_home(machine, &one.dir).is_mounted());
         !self.order.idle && (!is_mounted || is_moving(&self.volumes, &self.order.members[0].dir))
     }
 
-    /// Sends snapshots over one connection, as long as it lasts. Returns the pause before the next connection.
+    /// Sends snapshots over one connection for as long as possible. Returns the delay before the next
+    /// connection.
     async fn connect(&self) -> Result<Duration> {
         let (machine, order, this) = (&self.volumes.machine, &self.order, self.clone());
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
@@ -187,7 +193,7 @@ impl Replicator {
         };
         let (to, messages) = mpsc::channel(4);
         let group = ReplicaGroup { members: order.members.iter().map(member).collect() };
-        to.send(request(Message::Group(group))).await.context("begin")?;
+        to.send(request(Message::Group(group))).await.context("failed to start the replication stream")?;
         let answers = peer.copy_volume(ReceiverStream::new(messages)).await;
         let mut answers = answers.map_err(|status| anyhow!("{}", status.message()))?.into_inner();
         let this = self.clone();
@@ -195,7 +201,7 @@ impl Replicator {
         Ok(if order.idle { order.every } else { RETRY_STEP })
     }
 
-    /// Works on a thread of its own.
+    /// Sends a snapshot at each interval over an open stream. Blocks, so it must run on a worker thread.
     fn send_all(
         &self,
         machine: &Machine,
@@ -204,7 +210,7 @@ impl Replicator {
     ) -> Result<()> {
         let input = |member: &OrderMember| {
             let Answer::Sums(replica) = self.hear(answers)? else {
-                bail!("the replica's node didn't say what it has")
+                bail!("the replica's node did not send its checksums")
             };
             snapshot_input(&self.volumes, &member.dir, replica.sums)
         };
@@ -215,10 +221,10 @@ impl Replicator {
         loop {
             let began = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
-            // If the other node has closed the stream, its answer says why.
+            // If the other node closed the stream, its response has the reason.
             if sent.is_ok() || to.is_closed() {
                 let Answer::Stored(_) = self.hear(answers)? else {
-                    bail!("the replica's node answers out of turn")
+                    bail!("unexpected response from the replica's node")
                 };
             }
             sent?;
@@ -229,7 +235,7 @@ impl Replicator {
         }
     }
 
-    /// Waits until the next snapshot is due. Returns false if this connection can't send it.
+    /// Waits until the next snapshot is due. Returns `false` if it can't be sent on this connection.
     fn wait_for_next(&self, machine: &Machine, began: Instant) -> bool {
         loop {
             if self.cancel.is_cancelled() || self.must_wait(machine) {
@@ -243,10 +249,10 @@ impl Replicator {
     }
 
     fn hear(&self, answers: &mut Streaming<CopyVolumeResponse>) -> Result<Answer> {
-        // After a cancellation nobody asks for another answer.
+        // Cancel-safe: no further response is read after a cancellation.
         let answer = Handle::current().block_on(self.cancel.run_until_cancelled(answers.message()));
-        let answer = answer.context("no longer wanted")?.map_err(|status| anyhow!("{}", status.message()))?;
-        answer.and_then(|answer| answer.message).context("the connection is closed")
+        let answer = answer.context("replication canceled")?.map_err(|status| anyhow!("{}", status.message()))?;
+        answer.and_then(|answer| answer.message).context("connection closed")
     }
 }
 

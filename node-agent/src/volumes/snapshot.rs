@@ -1,16 +1,17 @@
-//! Snapshots of a consistency group: all of its volumes as they are at one moment, while the task runs. Replicas, exports and backups
-//! are made of them.
+//! Point-in-time snapshots of all volumes in a consistency group, taken while the task runs. Replicas,
+//! exports and backups are built from them.
 //!
 //! ```text
-//! pre-copy rounds, each at most half of the one before -> freeze all -> spool the rest -> thaw all -> send the spool
+//! pre-copy rounds (each at most half the last) -> freeze all -> spool the rest -> thaw all -> send the spool
 //! ```
 //!
-//! The task can't write while its volumes are frozen, so nothing waits for the reader then: the rest goes to a spool, which moves from
-//! memory to a temporary file when it becomes large. However slow the reader is, a snapshot takes at most [`SPOOL_MEMORY_BYTES`] of
-//! memory for that, and is at most about four times as long as the volumes.
+//! The task can't write while its volumes are frozen, so the freeze never waits for the reader: the remaining
+//! blocks go to a spool, which spills from memory to a temporary file when it grows large. However slow the
+//! reader is, the spool uses at most [`SPOOL_MEMORY_BYTES`] of memory, and a snapshot is at most about four
+//! times the size of the volumes.
 //!
-//! The format (little-endian): any number of rounds (`container_volume`), each after its volume's index as 4 bytes; then
-//! [`END`], and the snapshot's time in Unix milliseconds as 8 bytes.
+//! Format (little-endian): any number of rounds (see `container_volume`), each preceded by its volume's index
+//! (4 bytes); then [`END`] and the snapshot time in Unix milliseconds (8 bytes).
 
 use crate::instance::{Home, UnlimitedIo, volume_home};
 use crate::machine::Machine;
@@ -26,28 +27,28 @@ use std::process::{Child, Command, Stdio};
 use std::time::SystemTime;
 use tempfile::SpooledTempFile;
 
-/// Pre-copy ends when no more than this is left.
+/// Pre-copy ends when at most this many dirty bytes remain.
 const REST_BYTES: u64 = 16 << 20;
-/// How much of the rest is kept in memory.
+/// Maximum spool size in memory before it spills to disk.
 const SPOOL_MEMORY_BYTES: usize = 32 << 20;
-/// Stands in place of an index after the last round.
+/// Marker that replaces the volume index after the last round.
 const END: u32 = u32::MAX;
 
-/// Takes snapshots of some volumes. Each snapshot after the first has only what has changed.
+/// Takes snapshots of a group of volumes. Every snapshot after the first is incremental.
 pub(super) struct Snapshotter {
     members: Vec<Member>,
-    /// The disk for a large spool.
+    /// The disk that a large spool spills to.
     disk: Reserve,
-    /// One of the volumes, whose task's I/O limits are lifted while the volumes are frozen.
+    /// Any volume of the group, identifying the task whose I/O limits are lifted during the freeze.
     limited: Option<(Machine, Home)>,
 }
 
-/// One volume of a group, and what the receiver already has of it.
+/// One volume to snapshot, and the checksums of what the receiver already has.
 pub(super) struct SnapshotInput {
     pub(super) image: PathBuf,
-    /// Where the volume is mounted while a task uses it.
+    /// The volume's mount point while a task uses it.
     pub(super) files: PathBuf,
-    /// From `SecondCopy::begin`; empty for a full snapshot.
+    /// Checksums from `SecondCopy::begin`, or empty for a full snapshot.
     pub(super) sums: Vec<u64>,
     /// Tracks the volume's writes. `None` if the volume isn't mounted.
     pub(super) source: Option<Box<Source>>,
@@ -59,7 +60,8 @@ enum Member {
         input: SnapshotInput,
         size_bytes: u64,
     },
-    /// Nothing tracks its writes, so it must stay untouched, and is good for one snapshot only.
+    /// An unmounted volume. Its writes are not tracked, so it must stay unmodified and supports only one
+    /// snapshot.
     AtRest {
         input: SnapshotInput,
         modified: SystemTime,
@@ -72,12 +74,14 @@ impl Snapshotter {
         Ok(Snapshotter { members, disk: disk.clone(), limited: None })
     }
 
-    /// Lifts the I/O limits of this volume's task for each freeze. Otherwise all writers would wait for a flush at the limited rate.
+    /// Lifts the I/O limits of the volume's task during each freeze. Otherwise all writers would wait for a
+    /// rate-limited flush.
     pub(super) fn lifting_io_limits(self, machine: &Machine, volume: Option<&VolumeDir>) -> Snapshotter {
         Snapshotter { limited: volume.map(|dir| (machine.clone(), volume_home(machine, dir))), ..self }
     }
 
-    /// Whether [`Snapshotter::send`] may be called again. A volume that has grown may have been unmounted for that, untracked.
+    /// Returns whether [`Snapshotter::send`] may be called again. A resized volume may have been unmounted
+    /// and modified without tracking.
     pub(super) fn is_incremental(&self) -> bool {
         self.members.iter().all(|member| match member {
             Member::Mounted { input, size_bytes, .. } => {
@@ -87,7 +91,7 @@ impl Snapshotter {
         })
     }
 
-    /// Writes one snapshot. After an error, this value is of no use.
+    /// Writes one snapshot to `out`. After an error, the snapshotter must not be used again.
     pub(super) fn send(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         for (index, member) in (0_u32..).zip(&self.members) {
             if let Member::AtRest { input, .. } = member {
@@ -96,7 +100,7 @@ impl Snapshotter {
             }
         }
         self.precopy(out, is_wanted)?;
-        ensure!(is_wanted(), "no longer wanted");
+        ensure!(is_wanted(), "snapshot canceled");
         let (mut rest, at_ms) = self.spool_rest()?;
         self.members.iter().try_for_each(Member::check_untouched)?;
         rest.rewind()?;
@@ -106,7 +110,7 @@ impl Snapshotter {
         Ok(out.flush()?)
     }
 
-    /// Sends rounds while the task writes, as long as they converge.
+    /// Sends pre-copy rounds while the task keeps writing, for as long as they converge.
     fn precopy(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         let mut limit_bytes = u64::MAX;
         loop {
@@ -123,10 +127,10 @@ impl Snapshotter {
         }
     }
 
-    /// Freezes all volumes, and reads what is left. Returns that, and the snapshot's time.
+    /// Freezes all volumes and spools their remaining dirty blocks. Returns the spool and the snapshot time.
     ///
-    /// The volumes are frozen one after the other. That is still one moment: a write to a frozen volume doesn't return, so nothing
-    /// that depends on it can reach another volume.
+    /// Freezing the volumes one by one still yields a consistent snapshot: a write to a frozen volume blocks,
+    /// so no write that depends on it can reach another volume.
     fn spool_rest(&mut self) -> Result<(SpooledTempFile, u64)> {
         let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
         let disk = self.disk.clone();
@@ -135,7 +139,7 @@ impl Snapshotter {
             self.limited.as_ref().map(|(machine, home)| UnlimitedIo::of(machine, home)).transpose()?;
         // Declared first, so that it is dropped after the thaw.
         let _guard =
-            ThawGuard::start(&dirs).context("start the process that thaws volumes if the agent dies")?;
+            ThawGuard::start(&dirs).context("failed to start the watchdog that thaws volumes if the agent dies")?;
         let frozen = dirs.iter().map(|dir| volume::freeze(dir)).collect::<Result<Vec<Frozen>, _>>()?;
         let at_ms = unix_ms();
         for ((index, source, _), frozen) in self.mounted().zip(&frozen) {
@@ -154,8 +158,8 @@ impl Snapshotter {
     }
 }
 
-/// Reads one snapshot of `count` volumes, and nothing beyond it. `take_round` reads one round of the volume with the given index.
-/// Returns the snapshot's time.
+/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `take_round` reads one round
+/// of the volume with the given index.
 pub(super) fn read_snapshot<R: Read>(
     stream: &mut R,
     count: usize,
@@ -168,7 +172,7 @@ pub(super) fn read_snapshot<R: Read>(
         }
         let index = usize::try_from(index).ok().filter(|index| *index < count);
         take_round(
-            index.context("the snapshot is damaged: it names a volume that isn't in its group")?,
+            index.context("snapshot is corrupt: volume index out of range")?,
             stream,
         )?;
     }
@@ -176,7 +180,7 @@ pub(super) fn read_snapshot<R: Read>(
 
 pub(super) fn read_array<const N: usize>(stream: &mut impl Read) -> Result<[u8; N]> {
     let mut bytes = [0; N];
-    stream.read_exact(&mut bytes).context("read the snapshot")?;
+    stream.read_exact(&mut bytes).context("failed to read the snapshot")?;
     Ok(bytes)
 }
 
@@ -188,7 +192,7 @@ impl SnapshotInput {
     fn modified(&self) -> Result<SystemTime> {
         let modified = self.image.metadata().and_then(|image| image.modified());
         modified.with_context(|| {
-            format!("the volume's contents aren't on this node's disk: {}", self.image.display())
+            format!("volume image not found on this node: {}", self.image.display())
         })
     }
 }
@@ -205,13 +209,13 @@ impl Member {
     fn check_untouched(&self) -> Result<()> {
         if let Member::AtRest { input, modified } = self {
             let is_untouched = !input.is_mounted() && input.modified()? == *modified;
-            ensure!(is_untouched, "a task has begun to use the volume during the snapshot");
+            ensure!(is_untouched, "a task started using the volume during the snapshot");
         }
         Ok(())
     }
 }
 
-/// Takes the rest of frozen volumes, without filling the node's disk.
+/// Buffers the remaining blocks of frozen volumes, and fails rather than fill the node's disk.
 struct Spool {
     file: SpooledTempFile,
     disk: Reserve,
@@ -230,27 +234,29 @@ impl Write for Spool {
     }
 }
 
-/// A process that thaws volumes if the agent dies while they are frozen. The kernel would leave them frozen, and the task blocked.
+/// A watchdog process that thaws volumes if the agent dies while they are frozen. The kernel would otherwise
+/// leave them frozen and the task blocked.
 struct ThawGuard(Child);
 
 impl ThawGuard {
     fn start(dirs: &[PathBuf]) -> Result<ThawGuard> {
-        // The input ends when the last thread of the agent has ended, so also after a freeze that was under way.
+        // stdin reaches EOF only after the agent's last thread has exited, so any in-flight freeze has
+        // completed by then.
         const SCRIPT: &str =
             r#"command -v fsfreeze || exit; read -r _; for dir; do fsfreeze -u "$dir"; done"#;
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
         let mut guard =
             ThawGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
-        let ready = guard.0.stdout.as_mut().context("no pipe")?.read_exact(&mut [0]);
-        ready.context("this node has no fsfreeze; install util-linux")?;
+        let ready = guard.0.stdout.as_mut().context("the thaw watchdog has no stdout pipe")?.read_exact(&mut [0]);
+        ready.context("fsfreeze not found on this node; install util-linux")?;
         Ok(guard)
     }
 }
 
 impl Drop for ThawGuard {
     fn drop(&mut self) {
-        // Both fail only if the process has ended already.
+        // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

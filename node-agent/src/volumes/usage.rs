@@ -1,7 +1,7 @@
-//! How full this node's volumes and its disk are.
+//! Measures volume usage and disk pressure on this node.
 //!
-//! A migration writes a little on its source: CRIU's log, and the journal of a volume that is frozen. So the agent keeps a ballast
-//! file, and empties it when a task is to leave a full disk.
+//! A migration writes a little on the source: the CRIU log, and the journal of each volume that it freezes.
+//! The agent therefore keeps a ballast file, which it truncates when a task has to migrate off a full disk.
 
 use super::Volumes;
 use crate::instance::volume_home;
@@ -17,10 +17,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// The pause between two checks of the disk's free space.
+/// Interval between checks of the disk's free space.
 const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The usage of the volumes in these directories. A volume that can't be read is left out.
+/// Measures the usage of the volumes in the given directories, skipping any that can't be read.
 pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesResponse {
     let measure = |dir: String| {
         let home = volume_home(machine, &dir.parse().ok()?);
@@ -37,7 +37,7 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
     MeasureVolumesResponse { usage: dirs.into_iter().filter_map(measure).collect() }
 }
 
-/// Publishes whether the disk is nearly full, and keeps the ballast, as long as the agent runs.
+/// Publishes the disk pressure state and maintains the ballast file. Runs until the agent exits.
 pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }: &Volumes) {
     let mut assignment = node.watch_assignment();
     loop {
@@ -57,7 +57,8 @@ pub(super) async fn watch_pressure(Volumes { machine, node, disk_pressure, .. }:
             Ok(_) => {}
             Err(error) => tracing::debug!("failed to measure the disk's free space: {error:#}"),
         }
-        // A source hears of its migration before the target has prepared, so the ballast is gone when the source first writes.
+        // The source learns of a migration before the target is prepared, so the ballast is freed before the
+        // source's first write.
         if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, assignment.changed()).await {
             return;
         }

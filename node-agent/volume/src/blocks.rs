@@ -1,20 +1,20 @@
-//! A set of an image's blocks: one bit for each, so 32 MiB for an image of 1 TiB.
+//! A bitmap of an image's blocks. With one bit per block, a 1 TiB image takes 32 MiB.
 
 use std::ops::Range;
 
-/// What ext4 reads and writes at once. An image consists of whole blocks.
+/// The ext4 block size. An image's size is always a multiple of it.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 const WORD_BITS: u64 = 64;
 
-/// Blocks of an image. Ranges are in bytes.
+/// A set of blocks of an image. All ranges in the API are in bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
     words: Vec<u64>,
 }
 
 impl Blocks {
-    /// Adds every block that has one of these bytes.
+    /// Adds every block that overlaps the byte range.
     pub(crate) fn insert(&mut self, bytes: Range<u64>) {
         let blocks = blocks_of(&bytes);
         let words = in_memory(blocks.end.div_ceil(WORD_BITS));
@@ -24,7 +24,7 @@ impl Blocks {
         self.change(blocks, |word, bits| *word |= bits);
     }
 
-    /// Removes every block that has one of these bytes.
+    /// Removes every block that overlaps the byte range.
     pub(crate) fn remove(&mut self, bytes: Range<u64>) {
         self.change(blocks_of(&bytes), |word, bits| *word &= !bits);
     }
@@ -37,7 +37,7 @@ impl Blocks {
         self.words.iter_mut().zip(&other.words).for_each(|(word, bits)| *word |= bits);
     }
 
-    /// The set as it is kept in a file.
+    /// Serializes the bitmap as little-endian words, its on-disk format.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         self.words.iter().flat_map(|word| word.to_le_bytes()).collect()
     }
@@ -47,14 +47,15 @@ impl Blocks {
         Self { words: words.iter().map(|word| u64::from_le_bytes(*word)).collect() }
     }
 
-    /// The first blocks in a row that begin at this byte or after it.
+    /// Returns the byte range of the first run of consecutive blocks in the set at or after the offset
+    /// `from`.
     pub(crate) fn next_run(&self, from: u64) -> Option<Range<u64>> {
         let start = self.find(from / BLOCK_BYTES, true)?;
         let end = self.find(start, false).unwrap_or(self.words.len() as u64 * WORD_BITS);
         Some(start * BLOCK_BYTES..end * BLOCK_BYTES)
     }
 
-    /// The first block from `from` on that is in the set, or that isn't.
+    /// Returns the first block at or after `from` whose membership in the set equals `included`.
     fn find(&self, from: u64, included: bool) -> Option<u64> {
         let first = in_memory(from / WORD_BITS);
         let flip = if included { 0 } else { u64::MAX };
@@ -69,7 +70,7 @@ impl Blocks {
         None
     }
 
-    /// Calls `change` with each word that has some of these blocks, and their bits in it.
+    /// Calls `change` with each bitmap word that overlaps `blocks`, and the mask of those blocks in the word.
     fn change(&mut self, blocks: Range<u64>, change: impl Fn(&mut u64, u64)) {
         let mut at = blocks.start;
         while at < blocks.end {
@@ -86,7 +87,7 @@ fn blocks_of(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)
 }
 
-/// A number of bytes or words in memory; that has no more than `usize` can say.
+/// Converts an in-memory size or index to `usize`, saturating on overflow.
 pub(crate) fn in_memory(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }

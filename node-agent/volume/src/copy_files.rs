@@ -1,19 +1,20 @@
-//! The files of a second copy, and how a state that has arrived becomes its image.
+//! The on-disk files of a volume replica, and the crash-safe commit of a received snapshot into its image.
 //!
-//! What comes of a state is kept beside the image, in a sparse file in which each block has the place that it will have in the
-//! image. When all of it is on the disk, a new name for that file makes the state count. The first state has nothing to
-//! protect: its file becomes the image.
+//! An incoming snapshot is staged next to the image, in a sparse file that has each block at its final
+//! offset. Once that file is synced, renaming it commits the snapshot. For the first snapshot there is no
+//! earlier image to protect, so the staging file becomes the image.
 //!
 //! ```text
-//! rounds -> arriving --rename--> image                                            the first state
-//!           arriving --rename--> arrived (its blocks are in `blocks`) --> image   each later one
+//! rounds -> arriving --rename--> image                                              first snapshot
+//!           arriving --rename--> arrived (block bitmap in `blocks`) --> image       later snapshots
 //! ```
 //!
-//! After a crash, `arrived` is written into the image once more, from its beginning. That may be repeated as often as needed.
+//! After a crash, the file `arrived` is replayed into the image from the start. The replay is idempotent.
 //!
-//! The replicas of a consistency group change together, by a two-phase commit. Each is *prepared*: its snapshot is on the disk,
-//! and a symbolic link `decision` points to the group's commit record, which doesn't exist yet. Creating that one file commits
-//! all of them. So recovery needs to look at one replica only: it renames `arriving` if the link resolves, and else removes it.
+//! The replicas of a consistency group change together, with a two-phase commit. First each is *prepared*:
+//! its snapshot is synced, and a symlink named `decision` points to the group's commit record, which doesn't
+//! exist yet. Creating that one file commits all replicas. Recovery therefore works on each replica alone: it
+//! renames the staging file if the symlink resolves, and removes it otherwise.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -32,24 +33,24 @@ use crate::image_writer::ImageWriter;
 use crate::pieces::{Piece, Pieces};
 use crate::stream::Record;
 
-/// The files in the directory of a copy, which is locked as long as this value lives.
+/// The files in a replica's directory, which stays locked while this value lives.
 #[derive(Debug)]
 pub(crate) struct CopyFiles {
     lock: File,
-    /// One whole state, unless `arrived` exists.
+    /// The volume image. It holds one complete snapshot, except while a committed snapshot is being replayed.
     pub(crate) image: PathBuf,
-    /// What has come of the next state.
+    /// Staging file for the blocks of the next snapshot received so far.
     pub(crate) arriving: PathBuf,
-    /// All that the next state changes.
+    /// The changed blocks of a committed snapshot that is not fully written to the image yet.
     arrived: PathBuf,
-    /// Which blocks of `arrived` count, as content or as holes.
+    /// Bitmap of the blocks that are valid in the committed snapshot's file, as data or as holes.
     blocks: PathBuf,
-    /// A link to the commit record that decides about `arriving`.
+    /// Symlink to the group's commit record. The staged snapshot is committed if it resolves.
     decision: PathBuf,
 }
 
 impl CopyFiles {
-    /// Locks a directory. There is no answer if somebody else has locked it.
+    /// Locks a replica's directory. Returns `None` if it is already locked.
     pub(crate) fn lock(dir: &Path) -> Result<Option<Self>, Failure> {
         let lock = File::open(dir).map_err(failed("open", dir))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
@@ -61,18 +62,18 @@ impl CopyFiles {
         Ok(Some(Self { lock, image, arriving, arrived, blocks, decision }))
     }
 
-    /// Whether a state that counts isn't in the image yet, or not completely.
+    /// Whether a committed snapshot still has to be written to the image.
     pub(crate) fn has_arrived(&self) -> Result<bool, Failure> {
         Ok(exists(&self.arrived)? || exists(&self.decision)?)
     }
 
-    /// Brings the files into the order that they have between two states, and says whether there is an image.
+    /// Completes a committed snapshot or discards an uncommitted one. Returns whether an image exists.
     pub(crate) fn recover(&self) -> Result<bool, Failure> {
         if exists(&self.decision)? && exists(&self.arriving)? {
             rename(&self.arriving, if exists(&self.image)? { &self.arrived } else { &self.image })?;
         }
         if self.decision.is_symlink() {
-            // Durably: the link must not decide about the next `arriving`.
+            // Remove the symlink durably, so that it can't commit the next staged snapshot.
             remove(&self.decision)?;
             sync_parent(&self.decision)?;
         }
@@ -83,33 +84,35 @@ impl CopyFiles {
         exists(&self.image)
     }
 
-    /// Prepares the snapshot in `arriving`, which is on the disk and consists of these blocks. It counts as soon as the file
-    /// `record` exists. The image stays what it was.
+    /// Prepares the staged snapshot, which must be synced and consist of `blocks`. It is committed as soon as
+    /// the file `record` exists. The image's contents are not changed.
     pub(crate) fn prepare(&self, blocks: &Blocks, record: &Path) -> Result<(), Failure> {
         if exists(&self.image)? {
             self.reserve(blocks)?;
             fs::write(&self.blocks, blocks.to_bytes()).map_err(failed("write", &self.blocks))?;
             File::open(&self.blocks)
                 .and_then(|file| file.sync_all())
-                .map_err(failed("bring to the disk", &self.blocks))?;
+                .map_err(failed("sync", &self.blocks))?;
         }
         symlink(record, &self.decision).map_err(failed("create", &self.decision))?;
         sync_parent(&self.decision)
     }
 
-    /// A path for a commit record in this directory. No replica is still waiting for a record of that name.
+    /// Returns a unique path for a commit record in this directory, which no prepared replica can already
+    /// refer to.
     pub(crate) fn new_record(&self) -> Result<PathBuf, Failure> {
         let unique = RandomState::new().hash_one(std::process::id());
         let record = self.image.with_file_name(format!("commit-{unique:016x}"));
         std::path::absolute(&record).map_err(failed("resolve", &record))
     }
 
-    /// Takes the room that the image will need, so that a full disk is noticed while the new state can still be refused.
+    /// Reserves the disk space that the image will need, so that a full disk is detected while the snapshot
+    /// can still be rejected.
     fn reserve(&self, blocks: &Blocks) -> Result<(), Failure> {
         let mut image = ImageWriter::open(&self.image)?;
         let (arriving, size_bytes) = open(&self.arriving)?;
         let mut pieces = Pieces::new(&arriving, size_bytes);
-        while let Some(piece) = pieces.next(blocks).map_err(failed("find the holes of", &self.arriving))? {
+        while let Some(piece) = pieces.next(blocks).map_err(failed("find holes in", &self.arriving))? {
             if let Piece::Data(range) = piece
                 && let Err(full) = image.reserve(range)
             {
@@ -120,22 +123,22 @@ impl CopyFiles {
         Ok(())
     }
 
-    /// Gives back the room of these blocks where the image has no content.
+    /// Releases the space reserved for those of `blocks` that are holes in the image.
     fn give_back(&self, image: &mut ImageWriter, blocks: &Blocks) -> Result<(), Failure> {
         let (file, size_bytes) = open(&self.image)?;
-        // Reserved room counts as a hole only where the page cache has no zeroes of it.
+        // Reserved space is reported as a hole only if its zero pages aren't in the page cache.
         forget_cached(&file, &self.image, None)?;
         let mut pieces = Pieces::new(&file, size_bytes);
-        while let Some(piece) = pieces.next(blocks).map_err(failed("find the holes of", &self.image))? {
+        while let Some(piece) = pieces.next(blocks).map_err(failed("find holes in", &self.image))? {
             if let Piece::Hole(range) = piece {
                 image.write(Record::Hole { offset: range.start, bytes: range.end - range.start })?;
             }
         }
-        // This frees what is reserved beyond the end.
+        // Truncating to the current size frees space reserved beyond the end of the file.
         image.lengthen(size_bytes)
     }
 
-    /// Writes the state that counts into the image.
+    /// Writes the committed snapshot into the image.
     fn write_arrived(&self) -> Result<(), Failure> {
         let blocks = fs::read(&self.blocks).map_err(failed("read", &self.blocks))?;
         let blocks = Blocks::from_bytes(&blocks);
@@ -148,36 +151,36 @@ impl CopyFiles {
         }
         image.sync()?;
         remove(&self.arrived)?;
-        // Before the next state writes its own `blocks`.
+        // The removal must be durable before the next snapshot overwrites the block bitmap.
         sync_parent(&self.arrived)
     }
 }
 
 impl Drop for CopyFiles {
     fn drop(&mut self) {
-        // A program that is being started may have the descriptor too, for a moment. This can't fail.
+        // Unlock explicitly: a child process between fork and exec may share the descriptor. This can't fail.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
 
-/// Commits every replica that was prepared with this record.
+/// Creates the commit record, which commits every replica that was prepared with it.
 pub(crate) fn write_record(record: &Path) -> Result<(), Failure> {
     File::create_new(record).and_then(|file| file.sync_all()).map_err(failed("create", record))?;
     sync_parent(record)
 }
 
-/// Opens an image to read it, and says how long it is.
+/// Opens an image for reading and returns it with its size in bytes.
 pub(crate) fn open(path: &Path) -> Result<(File, u64), Failure> {
     let file = File::open(path).map_err(failed("open", path))?;
-    let size_bytes = file.metadata().map_err(failed("look at", path))?.len();
+    let size_bytes = file.metadata().map_err(failed("stat", path))?.len();
     Ok((file, size_bytes))
 }
 
 fn exists(path: &Path) -> Result<bool, Failure> {
-    path.try_exists().map_err(failed("look for", path))
+    path.try_exists().map_err(failed("stat", path))
 }
 
-/// Removes a file, if there is one.
+/// Removes a file. Succeeds if it doesn't exist.
 pub(crate) fn remove(path: &Path) -> Result<(), Failure> {
     match fs::remove_file(path) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -185,7 +188,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Gives a file another name, for good.
+/// Renames a file and syncs its directory, so that the rename is durable.
 fn rename(from: &Path, to: &Path) -> Result<(), Failure> {
     fs::rename(from, to).map_err(failed("rename", from))?;
     sync_parent(to)
@@ -201,19 +204,19 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// How far a state comes until the machine crashes.
+    /// The stage that a snapshot has reached when the machine crashes.
     #[derive(Debug, Clone, Copy)]
     enum Crash {
         Arriving,
         Prepared,
         /// The group's commit record exists, perhaps in another replica's directory.
         Decided,
-        /// So many parts of it have been written into the image.
+        /// This many records of the snapshot have been written to the image.
         Committed(usize),
         Written,
     }
 
-    /// The stream of one whole state.
+    /// Encodes a complete snapshot as a stream.
     fn state(size_bytes: u64, records: &[Record<'_>]) -> Vec<u8> {
         let mut stream = Vec::new();
         let mut writer = RecordWriter::new(&mut stream);
@@ -232,7 +235,7 @@ mod tests {
         content
     }
 
-    /// Brings a copy from one state almost to the next, and says what it has after a new start.
+    /// Crashes a replica while it commits its second snapshot, and returns its image after recovery.
     fn after(crash: Crash) -> Vec<u8> {
         let place = tempfile::tempdir().unwrap();
         let files = CopyFiles::lock(place.path()).unwrap().unwrap();

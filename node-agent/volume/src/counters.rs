@@ -1,4 +1,4 @@
-//! A block device's own count of the sectors written to it (the kernel's block/stat.rst). Tracking is audited against it.
+//! A block device's I/O counters (the kernel's block/stat.rst), against which write tracking is audited.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::{major, minor};
 
-/// Numbers of 512-byte sectors. They are signed, because they are also used for differences.
+/// Counts of 512-byte sectors. Signed, because the type is also used for differences.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sectors {
     /// Sectors of writes and of write-zeroes requests.
@@ -29,7 +29,7 @@ pub(crate) struct Reading {
 pub(crate) struct Counters(File);
 
 impl Counters {
-    /// Opens the counters, and switches them on if a udev rule has switched them off.
+    /// Opens a device's counters, and enables `iostats` if a udev rule has disabled it.
     pub(crate) fn open(device: u64) -> io::Result<Self> {
         let dir = format!("/sys/dev/block/{}:{}", major(device), minor(device));
         let switch = format!("{dir}/queue/iostats");

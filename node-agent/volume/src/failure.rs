@@ -1,24 +1,22 @@
-//! A system call that failed, with what it was for.
+//! The error type for failed system calls, with the operation and the path.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// Something could not be done to a file, directory or device.
+/// An I/O operation on a file, directory or device failed.
 #[derive(Debug, Error)]
-#[error("{what} {path}")]
+#[error("failed to {what} {path}")]
 pub struct Failure {
-    /// What was tried.
+    /// The attempted operation as a verb phrase, such as `open`.
     pub what: &'static str,
-    /// With what.
     pub path: PathBuf,
-    /// Why it failed.
     #[source]
     pub cause: io::Error,
 }
 
-/// Says of an error what was tried, and with what. For `map_err`.
+/// Returns an adapter for `map_err` that adds the operation and the path to an I/O error.
 pub(crate) fn failed<E: Into<io::Error>>(what: &'static str, path: &Path) -> impl Fn(E) -> Failure {
     move |cause| Failure { what, path: path.to_owned(), cause: cause.into() }
 }

@@ -1,4 +1,4 @@
-//! Images: sparse files with an ext4 file system.
+//! Volume images: sparse files that contain an ext4 file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,38 +17,32 @@ use crate::loop_device::LoopDevice;
 use crate::mount::{MountError, Provisioning, Usage, mount_detached};
 use crate::sys;
 
-/// The smallest volume, in which a journal still leaves room for files.
+/// Minimum volume size, at which the journal still leaves space for files.
 pub const SIZE_BYTES_MIN: u64 = 16 << 20;
 
-/// What a volume's file system can do. It is written out, because a volume moves between nodes, whose versions of mke2fs
-/// each choose something else, and whose kernels each know something else.
+/// The ext4 features of a volume. They are listed explicitly because volumes migrate between nodes with
+/// different mke2fs defaults and different kernel support.
 const FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,\
      large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
 
-/// A volume can't be made.
+/// An error while creating a volume.
 #[derive(Debug, Error)]
 pub enum CreateError {
-    /// It is too small.
-    #[error("a volume of {size_bytes} bytes; the smallest has {SIZE_BYTES_MIN}")]
+    #[error("volume size of {size_bytes} bytes is below the minimum of {SIZE_BYTES_MIN} bytes")]
     TooSmall {
-        /// What was asked for.
         size_bytes: u64,
     },
-    /// There is one already.
-    #[error("{image} exists")]
+    #[error("volume image {image} already exists")]
     Exists {
-        /// Its image.
         image: PathBuf,
     },
-    /// The program that makes file systems is missing.
-    #[error("this node has no mke2fs; install e2fsprogs")]
+    #[error("mke2fs not found on this node; install the e2fsprogs package")]
     NoMke2fs,
-    /// The program that makes file systems failed.
-    #[error("mke2fs {image}: {message}")]
+    /// `mke2fs` exited with an error.
+    #[error("mke2fs failed on {image}: {message}")]
     Mke2fs {
-        /// Where it should have made one.
         image: PathBuf,
-        /// What it says.
+        /// The stderr of `mke2fs`.
         message: String,
     },
     /// The new file system can't be mounted.
@@ -59,36 +53,33 @@ pub enum CreateError {
     Failed(#[from] Failure),
 }
 
-/// A volume can't be made larger.
+/// An error while growing a volume.
 #[derive(Debug, Error)]
 pub enum GrowError {
-    /// It is larger already.
-    #[error("{image} has {size_bytes} bytes; a volume can't become smaller")]
+    /// The requested size is smaller than the current size.
+    #[error("cannot shrink volume {image}: its current size is {size_bytes} bytes")]
     Smaller {
-        /// Its image.
         image: PathBuf,
-        /// Its size.
+        /// The current size of the image.
         size_bytes: u64,
     },
-    /// The kernel refuses it.
+    /// The kernel rejected the online resize with `EPERM`.
     #[error(
-        "the kernel refuses to enlarge the file system of {image}: it needs CAP_SYS_RESOURCE, and no errors in there"
+        "failed to resize the file system in {image}: online resize requires CAP_SYS_RESOURCE and a file system without errors"
     )]
     Refused {
-        /// Its image.
         image: PathBuf,
     },
-    /// A program of e2fsprogs failed.
-    #[error("{program} {image}: {message}")]
+    /// `e2fsck` or `resize2fs` exited with an error.
+    #[error("{program} failed on {image}: {message}")]
     Program {
-        /// The program's name, for example `resize2fs`.
+        /// Name of the binary, for example `resize2fs`.
         program: &'static str,
-        /// The volume's image.
         image: PathBuf,
-        /// What it says.
+        /// The binary's stdout and stderr.
         message: String,
     },
-    /// It can't be mounted.
+    /// The volume could not be mounted.
     #[error(transparent)]
     Mount(#[from] MountError),
     /// A system call failed.
@@ -96,12 +87,12 @@ pub enum GrowError {
     Failed(#[from] Failure),
 }
 
-/// Makes the image of an empty volume. Its root directory is empty, and everybody may write to it. The size is rounded up to
-/// whole blocks of 4 KiB. After a crash there is a whole image or none, and perhaps a file `IMAGE.new`, which the next
-/// attempt replaces.
+/// Creates the image of an empty volume whose root directory is world-writable. The size is rounded up to
+/// whole 4 KiB blocks. A crash leaves either a complete image or none, and possibly a file `IMAGE.new`, which
+/// the next attempt replaces.
 ///
 /// # Errors
-/// When the image exists, the size is too small, mke2fs is missing, or the disk fails.
+/// Fails if the image already exists, the size is too small, mke2fs is missing, or on I/O errors.
 pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     if size_bytes < SIZE_BYTES_MIN {
         return Err(CreateError::TooSmall { size_bytes });
@@ -115,22 +106,21 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     let file = make_sparse(&new, size_bytes.next_multiple_of(BLOCK_BYTES))?;
     make_file_system(&new, size_bytes)?;
     open_to_everybody(&new)?;
-    file.sync_all().map_err(failed("bring to the disk", &new))?;
-    // Never over another volume, which may have been made meanwhile.
+    file.sync_all().map_err(failed("sync", &new))?;
+    // Never overwrite a volume that was created in the meantime.
     match renameat_with(CWD, &new, CWD, image, RenameFlags::NOREPLACE) {
         Err(Errno::EXIST) => return Err(CreateError::Exists { image: image.to_owned() }),
-        result => result.map_err(failed("give its name to", image))?,
+        result => result.map_err(failed("rename the new image to", image))?,
     }
     Ok(sync_parent(image)?)
 }
 
-/// Whether there can be a volume in an image that somebody has sent. This says nothing about its files: only `e2fsck` does.
-///
-/// # Errors
-/// When the image can't be read.
+/// Checks that an untrusted image has an ext4 superblock without multi-mount protection. This doesn't
+/// validate the file system; only `e2fsck` does.
 pub fn is_volume(image: &Path) -> Result<bool, Failure> {
-    // The superblock begins at byte 1024. At 0x38 it has its magic number, and at 0x60 what a kernel must know
-    // (Linux: Documentation/filesystems/ext4/super.rst). With the bit 0x100 (MMP), mounting waits as long as the image says.
+    // The superblock starts at byte 1024, with the magic number at 0x38 and the incompatible features at 0x60
+    // (Linux: Documentation/filesystems/ext4/super.rst). With feature 0x100 (MMP), the image decides how long
+    // mounting blocks.
     let mut superblock = [0; 0x64];
     let file = File::open(image).map_err(failed("open", image))?;
     match file.read_exact_at(&mut superblock, 1024) {
@@ -142,10 +132,7 @@ pub fn is_volume(image: &Path) -> Result<bool, Failure> {
     }
 }
 
-/// How full a volume was when it was last unmounted or frozen.
-///
-/// # Errors
-/// When the image can't be read.
+/// Reads a volume's usage from its superblock, as of the last unmount or freeze.
 pub fn usage_at_rest(image: &Path) -> Result<Usage, Failure> {
     // The offsets are those of `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`, `s_free_inodes_count` and
     // `s_overhead_clusters` (Linux: Documentation/filesystems/ext4/super.rst).
@@ -161,31 +148,31 @@ pub fn usage_at_rest(image: &Path) -> Result<Usage, Failure> {
         size_bytes,
         used_bytes: size_bytes.saturating_sub(free_bytes),
         free_bytes,
-        disk_bytes: file.metadata().map_err(failed("look at", image))?.blocks() * 512,
+        disk_bytes: file.metadata().map_err(failed("stat", image))?.blocks() * 512,
         used_inodes: word(0x0).saturating_sub(word(0x10)),
         free_inodes: word(0x10),
     })
 }
 
-/// Makes a volume larger, also while it is mounted and written to; not while it is frozen, for then this waits. The size is
-/// rounded up to whole blocks of 4 KiB. If it was interrupted, do it again.
+/// Grows a volume, even while it is mounted and being written to. Blocks while the volume is frozen. The size
+/// is rounded up to whole 4 KiB blocks. If the call is interrupted, repeat it.
 ///
 /// # Errors
-/// When the volume is larger already, or the kernel can't do it.
+/// Fails if the volume is already larger, or the kernel rejects the online resize.
 pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let size_bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
-    let present = file.metadata().map_err(failed("look at", image))?.len();
+    let present = file.metadata().map_err(failed("stat", image))?.len();
     if size_bytes < present {
         return Err(GrowError::Smaller { image: image.to_owned(), size_bytes: present });
     }
-    file.set_len(size_bytes).map_err(failed("lengthen", image))?;
+    file.set_len(size_bytes).map_err(failed("extend", image))?;
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     device.adopt_size()?;
     let resized = resize_mounted(&device, image, size_bytes);
     if resized.is_err() {
-        // The file system is what it was. So is its file, which says how large the volume is.
-        file.set_len(present).map_err(failed("shorten", image))?;
+        // The file system is unchanged, so restore the image's length, which defines the volume's size.
+        file.set_len(present).map_err(failed("truncate", image))?;
         device.adopt_size()?;
     }
     resized
@@ -198,25 +185,27 @@ fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<
     let root = File::from(root.map_err(failed("open the root directory of", image))?);
     match sys::resize_ext4(&root, size_bytes / BLOCK_BYTES) {
         Err(Errno::PERM) => Err(GrowError::Refused { image: image.to_owned() }),
-        result => Ok(result.map_err(failed("enlarge the file system of", image))?),
+        result => Ok(result.map_err(failed("resize the file system in", image))?),
     }
 }
 
-/// Makes a volume larger that isn't mounted. This works on every kernel, but takes longer: all of the file system is checked before.
+/// Grows an unmounted volume. This works on every kernel but is slower, because the whole file system is
+/// checked first.
 ///
 /// # Errors
-/// When the file system is damaged, or the disk fails. The volume is what it was.
+/// Fails if the file system is corrupt, or on I/O errors. The volume is then unchanged.
 pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let size_bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
-    let present = file.metadata().map_err(failed("look at", image))?.len();
-    file.set_len(size_bytes).map_err(failed("lengthen", image))?;
-    // A repairing e2fsck insists on creating `lost+found`, and fails if no inode or block is free. So it runs only if there is
-    // damage; 1 means that it has repaired something. `-f`: resize2fs doesn't know of a check that wrote nothing.
+    let present = file.metadata().map_err(failed("stat", image))?.len();
+    file.set_len(size_bytes).map_err(failed("extend", image))?;
+    // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is free. So
+    // repair only if a read-only check finds errors; exit code 1 means they were fixed. resize2fs needs `-f`
+    // because a read-only check isn't recorded.
     let checked = run("e2fsck", &["-f", "-n"], image, 0).or_else(|_| run("e2fsck", &["-f", "-p"], image, 1));
     let done = checked.and_then(|()| run("resize2fs", &["-f"], image, 0));
     if done.is_err() {
-        file.set_len(present).map_err(failed("shorten", image))?;
+        file.set_len(present).map_err(failed("truncate", image))?;
         return done;
     }
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
@@ -233,7 +222,7 @@ fn run(program: &'static str, arguments: &[&str], image: &Path, most: i32) -> Re
     Err(GrowError::Program { program, image: image.to_owned(), message })
 }
 
-/// Makes a file without content, which only root can read. One of an earlier attempt is replaced.
+/// Creates an empty sparse file that only root can read, replacing any leftover from an earlier attempt.
 fn make_sparse(path: &Path, size_bytes: u64) -> Result<File, Failure> {
     match fs::remove_file(path) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed("replace", path)(cause)),
@@ -241,14 +230,14 @@ fn make_sparse(path: &Path, size_bytes: u64) -> Result<File, Failure> {
     }
     let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
     let file = open.map_err(failed("create", path))?;
-    file.set_len(size_bytes).map_err(failed("lengthen", path))?;
+    file.set_len(size_bytes).map_err(failed("extend", path))?;
     Ok(file)
 }
 
-/// Makes an ext4 file system. A sparse file reads as zeroes, so nothing needs to be zeroed in it.
+/// Formats an image as ext4. A sparse file reads as zeroes, so nothing needs to be zeroed.
 fn make_file_system(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     let mut command = Command::new("mke2fs");
-    // What the node's administrator has configured is for other file systems.
+    // Ignore the node's mke2fs.conf, which is meant for other file systems.
     command
         .env("MKE2FS_CONFIG", "/dev/null")
         .args(["-q", "-F", "-b", "4096", "-I", "256", "-i", "16384", "-m", "0"]);
@@ -265,13 +254,14 @@ fn make_file_system(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     Err(CreateError::Mke2fs { image: image.to_owned(), message })
 }
 
-/// How large a journal should be. All of it is written to in time, so all of it moves with the volume.
+/// Returns the journal size for a volume. The whole journal is eventually written, so all of it is copied in
+/// a migration.
 fn journal_mib(size_bytes: u64) -> u64 {
     (size_bytes >> 25).clamp(4, 64)
 }
 
-/// Removes `lost+found` unless e2fsck has put files there: databases want an empty directory to begin in, and MySQL takes
-/// every directory for a database.
+/// Removes `lost+found` unless e2fsck has put files there. Databases require an empty data directory, and
+/// MySQL treats every subdirectory as a database.
 fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), Failure> {
     match unlinkat(root, "lost+found", AtFlags::REMOVEDIR) {
         Err(Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
@@ -279,21 +269,18 @@ fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), Failure> 
     }
 }
 
-/// Lets every user of a container write.
+/// Makes the volume's root directory writable by every user of a container.
 fn open_to_everybody(image: &Path) -> Result<(), CreateError> {
     let device = LoopDevice::ensure(image).map_err(MountError::from)?;
     let root = mount_detached(&device, image, Provisioning::Thin)?;
     remove_lost_and_found(&root, image)?;
     chmodat(&root, ".", Mode::from_raw_mode(0o777), AtFlags::empty())
-        .map_err(failed("set the root directory's mode of", image))?;
+        .map_err(failed("chmod the root directory of", image))?;
     Ok(())
 }
 
-/// Brings a file's name to the disk, after the file was made or renamed.
-///
-/// # Errors
-/// When its directory can't be opened, or the disk fails.
+/// Syncs the parent directory of `path`, which makes the file's creation or rename durable.
 pub fn sync_parent(path: &Path) -> Result<(), Failure> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed("bring to the disk", parent))
+    File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed("sync", parent))
 }

@@ -1,6 +1,6 @@
-//! Reads the blocks of an image as records, from its beginning to its end.
+//! Reads the blocks of an image sequentially as stream records.
 //!
-//! The disk reads ahead, and little of what was read stays in the page cache.
+//! The reader uses readahead and keeps its page cache footprint small.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -15,19 +15,20 @@ use crate::failure::{Failure, failed};
 use crate::pieces::{Piece, Pieces};
 use crate::stream::{DATA_BYTES_MAX, Record};
 
-/// How many pieces the disk reads at once, ahead of what is used. Alone, each of a thousand small ones would take its time.
+/// Number of extents to read ahead. Without readahead, many small extents would each wait for the disk in
+/// turn.
 const PIECES_AHEAD: usize = 64;
 
-/// How much of what was read may stay in the page cache.
+/// Maximum amount of already read data that may stay in the page cache.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
-/// Goes once through an image, which may change meanwhile.
+/// Makes one sequential pass over an image, which may be written to concurrently.
 pub(crate) struct ImageReader<'a> {
     image: &'a File,
     path: &'a Path,
     pieces: Pieces<'a>,
     ahead: VecDeque<Piece>,
-    /// Everything before this byte has been read.
+    /// Offset up to which the image has been read.
     at: u64,
     cached: u64,
     buffer: Vec<u8>,
@@ -39,12 +40,13 @@ impl<'a> ImageReader<'a> {
         Self { image, path, pieces, ahead, at: 0, cached: 0, buffer: vec![0; in_memory(DATA_BYTES_MAX)] }
     }
 
-    /// Where the record ends that was read last.
+    /// Returns the end offset of the last record read.
     pub(crate) fn at(&self) -> u64 {
         self.at
     }
 
-    /// The next blocks of a set: content or a hole. The set may have changed since the last call only before [`Self::at`].
+    /// Reads the next run of `blocks` as a data or hole record. Between calls, the set may change only before
+    /// [`Self::at`].
     pub(crate) fn next(&mut self, blocks: &Blocks) -> Result<Option<Record<'_>>, Failure> {
         if self.cached > CACHED_BYTES_MAX {
             forget_cached(self.image, self.path, NonZeroU64::new(self.at))?;
@@ -67,9 +69,9 @@ impl<'a> ImageReader<'a> {
 
     fn read_ahead(&mut self, blocks: &Blocks) -> Result<(), Failure> {
         while self.ahead.len() < PIECES_AHEAD
-            && let Some(piece) = self.pieces.next(blocks).map_err(failed("find the holes of", self.path))?
+            && let Some(piece) = self.pieces.next(blocks).map_err(failed("find holes in", self.path))?
         {
-            // Without a length this would mean the rest of the file.
+            // To fadvise, a length of zero would mean the rest of the file.
             if let Some(length) = NonZeroU64::new(piece.data_bytes()) {
                 fadvise(self.image, piece.range().start, Some(length), Advice::WillNeed)
                     .map_err(failed("read", self.path))?;
@@ -80,8 +82,8 @@ impl<'a> ImageReader<'a> {
     }
 }
 
-/// Empties the page cache of an image up to an offset, or of all of it. What isn't on the disk yet stays, and the kernel
-/// begins to write it.
+/// Drops an image's pages from the page cache, up to the offset `end` or entirely. Dirty pages stay, and the
+/// kernel starts writing them back.
 pub(crate) fn forget_cached(image: &File, path: &Path, end: Option<NonZeroU64>) -> Result<(), Failure> {
-    fadvise(image, 0, end, Advice::DontNeed).map_err(failed("empty the page cache of", path))
+    fadvise(image, 0, end, Advice::DontNeed).map_err(failed("drop the page cache of", path))
 }

@@ -1,4 +1,4 @@
-//! Writes records into an image. Nothing is written beyond its end, whatever the records say.
+//! Writes stream records into an image. Records are untrusted, and nothing is written beyond the image's end.
 
 use std::fs::{File, OpenOptions};
 use std::ops::Range;
@@ -12,10 +12,10 @@ use crate::failure::{Failure, failed};
 use crate::image_reader::forget_cached;
 use crate::stream::Record;
 
-/// How much may wait in the page cache until the kernel begins to write it to the disk.
+/// Amount of dirty data in the page cache at which writeback is started.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
-/// An image that gets content.
+/// An image that is open for writing stream records.
 #[derive(Debug)]
 pub(crate) struct ImageWriter {
     path: PathBuf,
@@ -25,17 +25,17 @@ pub(crate) struct ImageWriter {
 }
 
 impl ImageWriter {
-    /// Makes an empty image. There must be none.
+    /// Creates an empty image. Fails if the file already exists.
     pub(crate) fn create(path: &Path) -> Result<Self, Failure> {
         let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
         Ok(Self::new(path, open.map_err(failed("create", path))?, 0))
     }
 
-    /// Opens an image.
+    /// Opens an existing image for writing.
     pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
         let open = OpenOptions::new().read(true).write(true).open(path);
         let image = open.map_err(failed("open", path))?;
-        let size_bytes = image.metadata().map_err(failed("look at", path))?.len();
+        let size_bytes = image.metadata().map_err(failed("stat", path))?.len();
         Ok(Self::new(path, image, size_bytes))
     }
 
@@ -51,14 +51,15 @@ impl ImageWriter {
         self.size_bytes
     }
 
-    /// Makes the image longer, by a hole.
+    /// Extends the image to `size_bytes` with a hole.
     pub(crate) fn lengthen(&mut self, size_bytes: u64) -> Result<(), Failure> {
-        self.image.set_len(size_bytes).map_err(failed("lengthen", &self.path))?;
+        self.image.set_len(size_bytes).map_err(failed("extend", &self.path))?;
         self.size_bytes = size_bytes;
         Ok(())
     }
 
-    /// Writes content, or makes a hole, and says where. There is no answer if the image can't have such blocks.
+    /// Writes a data record or punches a hole, and returns the byte range. Returns `None` if the range is
+    /// empty, unaligned or out of bounds.
     pub(crate) fn write(&mut self, record: Record<'_>) -> Result<Option<Range<u64>>, Failure> {
         let Some(range) = record.range().filter(|range| is_within(range, self.size_bytes)) else {
             return Ok(None);
@@ -69,7 +70,7 @@ impl ImageWriter {
         } else {
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             fallocate(&self.image, mode, range.start, range.end - range.start)
-                .map_err(failed("make a hole in", &self.path))?;
+                .map_err(failed("punch a hole in", &self.path))?;
         }
         if self.cached > CACHED_BYTES_MAX {
             self.write_back()?;
@@ -77,25 +78,26 @@ impl ImageWriter {
         Ok(Some(range))
     }
 
-    /// Takes the room on the disk that these blocks will need, also beyond the end. The content stays what it is.
+    /// Allocates disk space for a byte range, even beyond the end of the image, without changing its
+    /// contents.
     pub(crate) fn reserve(&self, range: Range<u64>) -> Result<(), Failure> {
         fallocate(&self.image, FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)
-            .map_err(failed("reserve room on the disk for", &self.path))
+            .map_err(failed("reserve disk space for", &self.path))
     }
 
-    /// Brings everything to the disk.
+    /// Flushes the image's data to disk.
     pub(crate) fn sync(&self) -> Result<(), Failure> {
-        self.image.sync_data().map_err(failed("bring to the disk", &self.path))
+        self.image.sync_data().map_err(failed("sync", &self.path))
     }
 
-    /// Has the kernel begin to write to the disk, and forget what is there already.
+    /// Starts writeback of the image's dirty pages and drops its clean ones from the page cache.
     pub(crate) fn write_back(&mut self) -> Result<(), Failure> {
         self.cached = 0;
         forget_cached(&self.image, &self.path, None)
     }
 }
 
-/// Whether these are whole blocks of an image.
+/// Whether `range` is non-empty, block-aligned and within an image of `size_bytes`.
 fn is_within(range: &Range<u64>, size_bytes: u64) -> bool {
     let whole = range.start.is_multiple_of(BLOCK_BYTES) && range.end.is_multiple_of(BLOCK_BYTES);
     !range.is_empty() && whole && range.end <= size_bytes

@@ -1,34 +1,36 @@
-//! A container's volumes: file systems of their own, which move to another node while they are written to.
+//! Container volumes: dedicated file systems that can be copied to another node while they are being written
+//! to.
 //!
-//! A volume is an ext4 file system in an *image*, a sparse file on the node's disk. A loop device makes a block device of
-//! the file, and that is mounted in a directory. This crate makes, mounts and enlarges volumes, and copies them between
-//! nodes. It knows Linux, but neither containers nor clusters. It needs root, Linux 6.1 and e2fsprogs, and everything in it
-//! blocks.
+//! A volume is an ext4 file system in an *image*, a sparse file on the node's disk that is mounted through a
+//! loop device. This crate creates, mounts and grows volumes, and copies them between nodes. It knows nothing
+//! about containers or clusters. It requires root, Linux 6.1 and e2fsprogs, and all of its functions block.
 //!
-//! A volume moves by its blocks, in rounds. The first round sends everything; each later one what was written meanwhile,
-//! which the kernel tells. Then the container stands still for what is left:
+//! A volume migrates at the block level, in pre-copy rounds. The first round sends everything, and each later
+//! one the blocks that the kernel reports as written since. The container is then frozen while the remainder
+//! is sent:
 //!
 //! ```text
-//! Source: open -> send_while, ... -> (the container stops) sync -> freeze -> send_rest -> unmount
-//! Target: open -> apply, ...                                                 apply     -> finish -> mount
+//! sender:   open -> send_while, ... -> (container frozen) sync -> freeze -> send_final -> unmount
+//! receiver: open -> apply, ...                                              apply      -> finish -> mount
 //! ```
 //!
 //! Every round checks the tracked writes against the device's counters. If they differ, it compares checksums instead
 //! ([`Source::on_gap`]).
 //!
-//! The copy has the same files with the same inode numbers. When something goes wrong, drop [`Frozen`] first, since it blocks
-//! whoever writes; then let the container go on, and delete the copy.
+//! The copy has the same files with the same inode numbers. On failure, drop [`Frozen`] first, because it
+//! blocks all writers. Then resume the container and delete the copy.
 //!
-//! Another node can keep a second copy of a volume that stays in use. It gets a new state every now and then; whatever fails,
-//! the copy is the last whole state, as a power cut could have left it at the source:
+//! Another node can keep a replica of a volume that stays in use. The replica receives periodic snapshots.
+//! After any failure it holds the last complete one, which is crash-consistent:
 //!
 //! ```text
-//! Source:     open -> skip -> { send_while, ... -> freeze -> send_rest -> thaw } -> ...
-//! SecondCopy: open -> begin -> { take, ...                   take -> commit    } -> ...
+//! sender:  open -> resync       -> { send_while, ... -> freeze -> send_final -> thaw   } -> ...
+//! replica: open -> start_resync -> { receive, ...                 receive    -> commit } -> ...
 //! ```
 //!
-//! [`Target`] and [`SecondCopy`] check that a stream is whole and keeps to its limits. They don't check the file system in it,
-//! which is later mounted by the target's kernel; so take volumes from nodes only that may run programs as root here.
+//! [`Target`] and [`SecondCopy`] check that a stream is intact and within its limits. They don't validate the
+//! file system in it, which the target's kernel later mounts. Accept volumes only from nodes that are trusted
+//! to run code as root on this one.
 
 mod blocks;
 mod copy_files;
@@ -66,13 +68,13 @@ pub use target::{ApplyError, Target};
 pub use trace::remove_stale_traces;
 pub use tracker::{TrackError, TrackingGap};
 
-/// What went in a round.
+/// Byte counts of one pre-copy or replication round of a volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Content of blocks.
+    /// Bytes of block data.
     pub data_bytes: u64,
-    /// Blocks without content.
+    /// Bytes covered by holes, for which no data is sent.
     pub hole_bytes: u64,
-    /// Length of the stream.
+    /// Total length of the stream, including record headers.
     pub stream_bytes: u64,
 }

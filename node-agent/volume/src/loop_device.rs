@@ -1,10 +1,11 @@
-//! Loop devices: block devices whose content is an image.
+//! Loop devices, which expose volume images as block devices.
 //!
-//! An image must never be attached to two of them: two file systems would write to it, each with its own idea of what is
-//! free. So a device that has the image already is used again, and whoever looks for one locks the image meanwhile.
+//! An image must never be attached to two loop devices: two file systems would write to it, each with its own
+//! view of the free blocks. So an existing device is reused, and the image is locked during the lookup.
 //!
-//! All containers and programs of a machine share its loop devices. One that was free a moment ago may be taken, and a
-//! container's `/dev` may lack the device nodes of those that were made later.
+//! Loop devices are shared by all containers and processes of a machine. A device that was just free may be
+//! taken by the time it is used, and a container's `/dev` may lack the nodes of devices created after it
+//! started.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -21,38 +22,39 @@ use crate::sys;
 /// Device number of `/dev/loop-control` (the kernel's devices.txt).
 const CONTROL_NUMBER: (u32, u32) = (10, 237);
 
-/// How often another program may take the free device before we do.
+/// Maximum number of attach attempts. Another process can take a free loop device first.
 const ATTEMPTS: usize = 100;
 
-/// An image can't be attached.
+/// An error while attaching an image to a loop device.
 #[derive(Debug, Error)]
 pub enum AttachError {
-    /// The kernel can't do it.
-    #[error("this machine has no loop devices; load them with `modprobe loop`, or allow /dev/loop-control")]
+    /// The kernel has no loop device support, or `/dev/loop-control` is inaccessible.
+    #[error("loop devices are unavailable; run `modprobe loop`, or allow access to /dev/loop-control")]
     NoLoopDevices(#[source] io::Error),
-    /// Other programs always were faster.
-    #[error("other programs have taken each of {ATTEMPTS} free loop devices; try again")]
+    /// Other processes took the free loop device on every attempt.
+    #[error("failed to claim a free loop device in {ATTEMPTS} attempts because other processes took them first; try again")]
     Taken,
     /// A system call failed.
     #[error(transparent)]
     Failed(#[from] Failure),
 }
 
-/// A loop device with an image. It stays attached as long as this value or a mount uses it.
+/// A loop device backed by an image. It stays attached as long as this value or a mount uses it.
 #[derive(Debug)]
 pub(crate) struct LoopDevice {
     file: File,
     pub(crate) path: PathBuf,
-    /// As stat(2) says it of the files in its file system.
+    /// The device number, as stat(2) reports it in `st_dev` for files on the device.
     pub(crate) number: u64,
 }
 
 impl LoopDevice {
-    /// The device that has this image; attaches it if there is none.
+    /// Returns the loop device backed by `image`, attaching one if there is none.
     pub(crate) fn ensure(image: &Path) -> Result<Self, AttachError> {
         let open = OpenOptions::new().read(true).write(true).open(image);
         let file = open.map_err(failed("open", image))?;
-        // By a descriptor of its own: the device keeps the other one open, and would keep its lock.
+        // Lock through a separate descriptor: the loop device keeps the other one open, and would keep its
+        // lock.
         let lock = File::open(image).map_err(failed("open", image))?;
         flock(&lock, FlockOperation::LockExclusive).map_err(failed("lock", image))?;
         match Self::find(image)? {
@@ -61,21 +63,22 @@ impl LoopDevice {
         }
     }
 
-    /// The device that has this image.
+    /// Finds the loop device backed by `image`, if any.
     pub(crate) fn find(image: &Path) -> Result<Option<Self>, Failure> {
-        let wanted = fs::metadata(image).map_err(failed("look at", image))?;
+        let wanted = fs::metadata(image).map_err(failed("stat", image))?;
         for name in attached_devices()? {
-            // Only to read, for some are read-only. udev looks at each device that was open for writing, too.
+            // Open read-only: some devices are read-only, and udev probes every device that was opened for
+            // writing.
             let Some(device) = Self::open(&name, OpenOptions::new().read(true))? else { continue };
-            // Asked of the open device, which nobody can detach any more.
+            // Query the open device, which can no longer be detached.
             match sys::loop_info(&device.file) {
                 Ok(info) if (info.device, info.inode) == (wanted.dev(), wanted.ino()) => {
                     return Ok(Some(device));
                 }
                 Ok(_) => {}
-                // It was detached before we opened it.
+                // The device was detached before it was opened.
                 Err(Errno::NXIO) => {}
-                Err(cause) => return Err(failed("ask for the image of", &device.path)(cause)),
+                Err(cause) => return Err(failed("query the backing file of", &device.path)(cause)),
             }
         }
         Ok(None)
@@ -94,13 +97,13 @@ impl LoopDevice {
             match sys::attach(&device.file, file) {
                 Ok(()) => return Ok(device),
                 Err(Errno::BUSY) => {}
-                Err(cause) => return Err(failed("attach to a loop device", image)(cause).into()),
+                Err(cause) => return Err(failed("attach a loop device to", image)(cause).into()),
             }
         }
         Err(AttachError::Taken)
     }
 
-    /// Opens a device; there is none if another program has removed it.
+    /// Opens a loop device by name. Returns `None` if another process has removed it.
     fn open(name: &str, options: &OpenOptions) -> Result<Option<Self>, Failure> {
         let path = Path::new("/dev").join(name);
         let open = || {
@@ -114,9 +117,9 @@ impl LoopDevice {
         }
     }
 
-    /// Makes the device as large as its image has become.
+    /// Updates the device's capacity to the current size of its image.
     pub(crate) fn adopt_size(&self) -> Result<(), Failure> {
-        sys::adopt_size(&self.file).map_err(failed("adopt the new size of the image at", &self.path))
+        sys::adopt_size(&self.file).map_err(failed("update the capacity of", &self.path))
     }
 }
 
@@ -125,7 +128,7 @@ fn is_gone(cause: &io::Error) -> bool {
     matches!(errno, Some(Errno::NOENT | Errno::NXIO | Errno::NODEV))
 }
 
-/// The names of all loop devices that have an image.
+/// Lists the names of all loop devices that have a backing file.
 fn attached_devices() -> Result<Vec<String>, Failure> {
     let all = Path::new("/sys/block");
     let entries = fs::read_dir(all).map_err(failed("list the devices in", all))?;
@@ -140,10 +143,10 @@ fn device_number(name: &str) -> io::Result<(u32, u32)> {
         .trim()
         .split_once(':')
         .and_then(|(major, minor)| Some((major.parse().ok()?, minor.parse().ok()?)));
-    numbers.ok_or_else(|| io::Error::other(format!("{text:?} is no device number")))
+    numbers.ok_or_else(|| io::Error::other(format!("invalid device number {text:?}")))
 }
 
-/// Opens a device under /dev, and makes its node if that is missing.
+/// Opens a device under `/dev`, creating its node if it is missing.
 fn open_node(name: &str, (major, minor): (u32, u32), options: &OpenOptions) -> io::Result<File> {
     let path = Path::new("/dev").join(name);
     let open = || options.open(&path);

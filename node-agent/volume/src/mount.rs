@@ -1,10 +1,11 @@
-//! Mounting a volume, and what can be done to one that is mounted.
+//! Mounting, unmounting, syncing and freezing volumes.
 //!
-//! File systems are mounted detached first (`fsopen`, `fsmount`): where nobody sees them, and only as long as we have
-//! them open. That is enough to look into one, and one more step puts it into a directory.
+//! File systems are first mounted detached (`fsopen`, `fsmount`): the mount is not part of any directory tree
+//! and lasts only while its descriptor is open. That is enough to access its files, and `move_mount` then
+//! attaches it to a directory.
 //!
-//! A frozen file system blocks everybody who writes to it, also a process that ends with a deleted file still open. So
-//! when anything goes wrong, thaw first.
+//! A frozen file system blocks every writer, including a process that exits with a deleted file still open.
+//! So after any error, thaw first.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -32,42 +33,34 @@ use crate::sys;
 /// Major device number of loop devices (the kernel's devices.txt).
 const LOOP_MAJOR: u32 = 7;
 
-/// How often a volume is tried to be unmounted while it is busy, and how long after each other. A program that is being
-/// started has, for a moment, all files open that the program has that starts it: also those of a volume.
+/// Number of attempts to unmount a busy volume, and the delay between them. Between fork and exec, a child
+/// process briefly holds all of its parent's open files, including those on a volume.
 const BUSY_ATTEMPTS: usize = 20;
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A volume can't be mounted, unmounted or worked with.
+/// An error while mounting, unmounting or operating on a mounted volume.
 #[derive(Debug, Error)]
 pub enum MountError {
-    /// Its image can't be attached.
+    /// The image could not be attached to a loop device.
     #[error(transparent)]
     Attach(#[from] AttachError),
-    /// The kernel lacks the file system.
-    #[error("this kernel has no ext4; load it with `modprobe ext4`")]
+    #[error("the kernel does not support ext4; run `modprobe ext4`")]
     NoExt4,
-    /// The image has no file system that can be used.
-    #[error("the file system in {image} is damaged; look at it with `e2fsck -f {image}`")]
+    /// The image contains no mountable ext4 file system.
+    #[error("the file system in {image} is corrupt; check it with `e2fsck -f {image}`")]
     Damaged {
-        /// The image.
         image: PathBuf,
     },
-    /// Something else is mounted there.
-    #[error("{dir} has another file system mounted; unmount it first")]
+    #[error("another file system is already mounted at {dir}; unmount it first")]
     Occupied {
-        /// Where.
         dir: PathBuf,
     },
-    /// No volume is mounted there.
     #[error("no volume is mounted at {dir}")]
     NotMounted {
-        /// Where.
         dir: PathBuf,
     },
-    /// Somebody uses it.
-    #[error("a process still uses the volume at {dir}; end it first")]
+    #[error("the volume at {dir} is busy; stop the processes that use it first")]
     Busy {
-        /// Where it is mounted.
         dir: PathBuf,
     },
     /// A system call failed.
@@ -75,80 +68,79 @@ pub enum MountError {
     Failed(#[from] Failure),
 }
 
-/// When an image takes its room on the node's disk.
+/// When an image's disk space is allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Provisioning {
-    /// The image takes a block when it is written, and gives it back when its file is deleted. Writes fail while the disk is full.
+    /// Blocks are allocated when they are written and released when their file is deleted. Writes fail while
+    /// the node's disk is full.
     Thin,
-    /// The image takes all of its size when it is mounted, so a full disk does the volume no harm.
+    /// The image is fully allocated when it is mounted, so a full disk doesn't affect the volume.
     Thick {
-        /// What must stay free on the disk.
+        /// Disk space that must remain free after the allocation.
         reserve_bytes: u64,
     },
 }
 
 impl Provisioning {
-    /// Takes the room for the first `size_bytes` of a thick image. The image's length and contents stay as they are.
+    /// Allocates the first `size_bytes` of a thick image without changing its length or contents. Does
+    /// nothing for a thin image.
     ///
     /// # Errors
-    /// When the disk is too full, or its file system lacks fallocate(2).
+    /// Fails if the disk has too little free space, or its file system doesn't support fallocate(2).
     pub fn allocate(self, image: &Path, size_bytes: u64) -> Result<(), Failure> {
         let Self::Thick { reserve_bytes } = self else { return Ok(()) };
         let file = File::options().write(true).open(image).map_err(failed("open", image))?;
-        // A call of fallocate that fails keeps all that it has got.
-        let disk = fstatvfs(&file).map_err(failed("measure the disk of", image))?;
+        // Check the free space first, because a failed fallocate keeps what it has allocated.
+        let disk = fstatvfs(&file).map_err(failed("query the free disk space for", image))?;
         let taken =
-            rustix::fs::fstat(&file).map_err(failed("look at", image))?.st_blocks.unsigned_abs() * 512;
+            rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
         let (needed, free) =
             (size_bytes.saturating_sub(taken), (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes));
         if needed > free {
             let mib = (needed - free).div_ceil(1 << 20);
-            let text = format!("the disk lacks {mib} MiB; make room, or turn `limits.thick_volumes` off");
-            return Err(failed("allocate all of", image)(io::Error::new(io::ErrorKind::StorageFull, text)));
+            let text = format!("not enough disk space ({mib} MiB more needed); free up space, or disable `limits.thick_volumes`");
+            return Err(failed("preallocate", image)(io::Error::new(io::ErrorKind::StorageFull, text)));
         }
-        fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes).map_err(failed("allocate all of", image))
+        fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes).map_err(failed("preallocate", image))
     }
 }
 
-/// How full a volume is.
+/// Space and inode usage of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// What files can occupy altogether: a little less than the image's size.
+    /// Total capacity for files, slightly less than the image's size.
     pub size_bytes: u64,
-    /// What files occupy.
     pub used_bytes: u64,
-    /// What they can still occupy.
     pub free_bytes: u64,
-    /// What the image takes on the node's disk.
+    /// Space that the sparse image occupies on the node's disk.
     pub disk_bytes: u64,
-    /// How many files and directories there are.
     pub used_inodes: u64,
-    /// How many more there can be.
     pub free_inodes: u64,
 }
 
-/// Mounts an image in a directory. Nothing happens if it is mounted there. If it is mounted elsewhere, in another mount
-/// namespace too, both are the same file system. Device nodes, and the setuid bits of programs, mean nothing in there.
+/// Mounts an image at `dir` with `nodev` and `nosuid`. Does nothing if it is already mounted there. If it is
+/// mounted elsewhere, even in another mount namespace, both mounts share one file system.
 ///
 /// # Errors
-/// When the kernel can't do it, the image is damaged, or the directory is missing or has another file system mounted.
+/// Fails if the kernel lacks loop devices or ext4, the image is corrupt, or `dir` is missing or has another
+/// file system mounted.
 pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
     mount_as(Provisioning::Thin, image, dir)
 }
 
-/// Like [`mount`], with a choice of how the image takes its room.
+/// Like [`mount`], with a choice of thin or thick provisioning.
 ///
 /// # Errors
-/// As for [`mount`], and when the disk has no room for a thick image.
+/// As for [`mount`], and if the disk has too little free space for a thick image.
 pub fn mount_as(provisioning: Provisioning, image: &Path, dir: &Path) -> Result<(), MountError> {
     let device = LoopDevice::ensure(image)?;
     let directory = File::open(dir).map_err(failed("open", dir))?;
-    match mounted_device(&directory).map_err(failed("look at", dir))? {
+    match mounted_device(&directory).map_err(failed("stat", dir))? {
         Some(number) if number == device.number => return Ok(()),
         Some(_) => return Err(MountError::Occupied { dir: dir.to_owned() }),
         None => {}
     }
-    provisioning.allocate(image, image.metadata().map_err(failed("look at", image))?.len())?;
+    provisioning.allocate(image, image.metadata().map_err(failed("stat", image))?.len())?;
     let volume = mount_detached(&device, image, provisioning)?;
     move_mount(
         &volume,
@@ -161,14 +153,14 @@ pub fn mount_as(provisioning: Provisioning, image: &Path, dir: &Path) -> Result<
     Ok(())
 }
 
-/// Unmounts what is mounted in a directory. Nothing happens if nothing is, or if the directory is missing. A frozen
-/// volume is thawed first: frozen and without a mount, it could never be thawed again.
+/// Unmounts the volume at `dir`. Does nothing if none is mounted or the directory is missing. A frozen volume
+/// is thawed first, because it could never be thawed without a mount.
 ///
 /// # Errors
-/// When a process still uses the volume.
+/// Fails if a process still uses the volume.
 pub fn unmount(dir: &Path) -> Result<(), MountError> {
     for _ in 0..BUSY_ATTEMPTS {
-        // Each time: the volume may have been busy because somebody was freezing it.
+        // Thaw on every attempt: the volume may have been busy because another thread was freezing it.
         match thaw(dir) {
             Ok(()) => {}
             Err(MountError::NotMounted { .. }) => return Ok(()),
@@ -177,8 +169,8 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
             }
             Err(error) => return Err(error),
         }
-        // Unmounting writes nothing back while another mount namespace has the file system, and the image is about to be read.
-        // A file system that has failed must be unmounted all the same.
+        // Unmounting flushes nothing while another mount namespace still has the file system, and the image
+        // is about to be read. Ignore errors, because a failed file system must still be unmounted.
         let _ = sync(dir);
         match rustix::mount::unmount(dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => return Ok(()),
@@ -189,14 +181,11 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
     Err(MountError::Busy { dir: dir.to_owned() })
 }
 
-/// How full a mounted volume is, and what its image takes on the disk.
-///
-/// # Errors
-/// When the volume isn't mounted there.
+/// Returns the usage of the volume mounted at `dir`, and the disk space that its image occupies.
 pub fn usage(image: &Path, dir: &Path) -> Result<Usage, MountError> {
     let (volume, _) = open_volume(dir)?;
-    let sizes = fstatvfs(&volume).map_err(failed("ask for the usage of", dir))?;
-    let disk = rustix::fs::stat(image).map_err(failed("look at", image))?;
+    let sizes = fstatvfs(&volume).map_err(failed("query the usage of", dir))?;
+    let disk = rustix::fs::stat(image).map_err(failed("stat", image))?;
     Ok(Usage {
         size_bytes: sizes.f_blocks * sizes.f_frsize,
         used_bytes: (sizes.f_blocks - sizes.f_bfree) * sizes.f_frsize,
@@ -207,22 +196,19 @@ pub fn usage(image: &Path, dir: &Path) -> Result<Usage, MountError> {
     })
 }
 
-/// Brings to the disk what was written to a volume.
-///
-/// # Errors
-/// When the volume isn't mounted there, or the disk fails.
+/// Flushes all writes to the volume mounted at `dir` to disk.
 pub fn sync(dir: &Path) -> Result<(), MountError> {
     let (volume, _) = open_volume(dir)?;
-    Ok(syncfs(&volume).map_err(failed("write to the disk what is new in", dir))?)
+    Ok(syncfs(&volume).map_err(failed("sync the volume at", dir))?)
 }
 
-/// Lets nobody write to a volume, until what this returns is dropped. Everything written before is in the image then.
-/// Several threads may hold a volume frozen, for instance for a backup and for a replica: the last one thaws it.
+/// Flushes a volume to its image and blocks all writes until the returned guard is dropped. Several threads
+/// may hold guards at once, for example for a backup and a replica. Dropping the last one thaws the volume.
 ///
-/// A process that is killed leaves its volumes frozen: thaw each mounted one after a start.
+/// A killed process leaves its volumes frozen, so thaw every mounted volume at startup.
 ///
 /// # Errors
-/// When the volume isn't mounted there, or the disk fails.
+/// Fails if no volume is mounted at `dir`, or on I/O errors.
 pub fn freeze(dir: &Path) -> Result<Frozen, MountError> {
     let (volume, _) = open_volume(dir)?;
     let holders = holders_of(dir);
@@ -234,26 +220,24 @@ pub fn freeze(dir: &Path) -> Result<Frozen, MountError> {
     Ok(Frozen { dir: dir.to_owned(), holders: Arc::clone(&holders), thaws: locked.thaws })
 }
 
-/// Lets everybody write to a volume again, whoever holds it frozen. Nothing happens if it isn't frozen.
-///
-/// # Errors
-/// When the volume isn't mounted there.
+/// Thaws the volume mounted at `dir`, regardless of outstanding guards. Does nothing if it isn't frozen.
 pub fn thaw(dir: &Path) -> Result<(), MountError> {
     lock(&holders_of(dir)).thaw(dir)
 }
 
-/// A frozen volume. It is thawed when this is dropped.
+/// A guard that keeps a volume frozen. Dropping the volume's last guard thaws it.
 #[derive(Debug)]
 #[must_use = "the volume is thawed when this is dropped"]
 pub struct Frozen {
-    /// Not a descriptor: that would keep the volume from being unmounted.
+    /// The mount point. An open descriptor would keep the volume from being unmounted.
     pub(crate) dir: PathBuf,
     holders: Arc<Mutex<FreezeHolders>>,
     thaws: u64,
 }
 
 impl Frozen {
-    /// Whether the volume has been frozen all the time. [`thaw`] and [`unmount`] end a freeze early.
+    /// Whether the volume has stayed frozen since this guard was created. [`thaw`] and [`unmount`] end a
+    /// freeze early.
     pub fn has_held(&self) -> bool {
         lock(&self.holders).thaws == self.thaws
     }
@@ -265,18 +249,18 @@ impl Drop for Frozen {
         if holders.thaws == self.thaws {
             holders.count -= 1;
             if holders.count == 0 {
-                // It fails only if the volume has been unmounted, which thaws too.
+                // Thawing fails only if the volume was unmounted, which also thaws it.
                 let _ = holders.thaw(&self.dir);
             }
         }
     }
 }
 
-/// Who holds one volume frozen. The kernel doesn't count that.
+/// Reference count of the freeze guards of one volume. The kernel doesn't count freezes.
 #[derive(Debug, Default)]
 struct FreezeHolders {
     count: usize,
-    /// How often the volume was thawed.
+    /// Number of times the volume was thawed. Guards created before the latest thaw are stale.
     thaws: u64,
 }
 
@@ -302,27 +286,28 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The root directory of a mounted volume, and its device. Everything else is refused: who freezes the file system of the
-/// node itself stops the node.
+/// Opens the root directory of a mounted volume and returns it with its device number. Rejects any other
+/// directory, because freezing the node's own file system would hang the node.
 pub(crate) fn open_volume(dir: &Path) -> Result<(File, u64), MountError> {
     let directory = File::open(dir).map_err(failed("open", dir))?;
-    match mounted_device(&directory).map_err(failed("look at", dir))? {
+    match mounted_device(&directory).map_err(failed("stat", dir))? {
         Some(number) if rustix::fs::major(number) == LOOP_MAJOR => Ok((directory, number)),
         Some(_) | None => Err(MountError::NotMounted { dir: dir.to_owned() }),
     }
 }
 
-/// The device that is mounted in a directory.
+/// Returns the number of the device mounted at `directory`, or `None` if it isn't a mount point.
 fn mounted_device(directory: &File) -> io::Result<Option<u64>> {
     let found = statx(directory, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)?;
     let mounted = found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
     Ok(mounted.then(|| makedev(found.stx_dev_major, found.stx_dev_minor)))
 }
 
-/// Mounts the volume of a device, which has this image, where nobody sees it.
+/// Creates a detached mount of the volume on `device`, which is backed by `image`.
 ///
-/// `discard` makes holes in the image of what is deleted. An image that came from another node may ask in its superblock
-/// for a panic when an error is found; `errors` overrules that. `noinit_itable`: a sparse image needs no zeroes written.
+/// `discard` punches holes into the image for deleted data. `errors` overrides the superblock, in which an
+/// image from another node could request a kernel panic on errors. `noinit_itable` avoids writing zeroes to a
+/// sparse image.
 pub(crate) fn mount_detached(
     device: &LoopDevice,
     image: &Path,
@@ -339,8 +324,7 @@ pub(crate) fn mount_detached(
     }
 }
 
-/// Mounts a file system where nobody sees it, as long as the descriptor is open. Its device nodes and setuid programs mean
-/// nothing.
+/// Creates a detached `nodev,nosuid` mount, which lasts as long as the returned descriptor is open.
 pub(crate) fn detached(
     kind: &str,
     source: Option<&Path>,

@@ -1,4 +1,4 @@
-//! Divides the blocks that a round has to send into pieces with content and holes.
+//! Splits the blocks that a round has to send into data extents and holes.
 
 use std::fs::File;
 use std::ops::Range;
@@ -9,12 +9,13 @@ use rustix::io::Errno;
 use crate::blocks::{BLOCK_BYTES, Blocks};
 use crate::stream::DATA_BYTES_MAX;
 
-/// Neighbouring blocks that have content, or that have none.
+/// A run of consecutive blocks that either all have data or are all holes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Piece {
-    /// No longer than a record may be, and across no multiple of that: so sums don't depend on where content begins.
+    /// Blocks with data. The range never crosses a multiple of the maximum record size, so checksums don't
+    /// depend on where the data starts.
     Data(Range<u64>),
-    /// As long as it is.
+    /// Blocks without data, of any length.
     Hole(Range<u64>),
 }
 
@@ -33,16 +34,17 @@ impl Piece {
     }
 }
 
-/// Goes once through an image, from its beginning to its end.
+/// Iterates over the extents of an image, from start to end.
 ///
-/// The image may change meanwhile. What it then says of a block may be old, but such a block is heard of again.
+/// The image may be written to concurrently. An extent may then be stale, but write tracking reports its
+/// blocks again.
 #[derive(Debug)]
 pub(crate) struct Pieces<'a> {
     image: &'a File,
     size_bytes: u64,
-    /// How far it has come.
+    /// Offset up to which extents have been returned.
     at: u64,
-    /// The content that was found last. To ask for its end takes long in a file of many parts, so it is asked once.
+    /// The last data region found. Cached because `SEEK_HOLE` is slow in a fragmented file.
     content: Range<u64>,
 }
 
@@ -51,7 +53,7 @@ impl<'a> Pieces<'a> {
         Self { image, size_bytes, at: 0, content: 0..0 }
     }
 
-    /// The next piece of what is in the set.
+    /// Returns the next extent among `blocks`.
     pub(crate) fn next(&mut self, blocks: &Blocks) -> rustix::io::Result<Option<Piece>> {
         let Some(run) = blocks.next_run(self.at).filter(|run| run.start < self.size_bytes) else {
             return Ok(None);
@@ -65,23 +67,25 @@ impl<'a> Pieces<'a> {
         Ok(Some(piece))
     }
 
-    /// The first blocks with content from here on; empty, at the end, if there are none.
+    /// Returns the first data region at or after `from`, or an empty range at the end of the image if there
+    /// is none.
     fn find_content(&self, from: u64) -> rustix::io::Result<Range<u64>> {
         let start = match seek(self.image, SeekFrom::Data(from)) {
             Err(Errno::NXIO) => return Ok(self.size_bytes..self.size_bytes),
             result => result?,
         };
         let end = match seek(self.image, SeekFrom::Hole(start)) {
-            // The content has just been punched out.
+            // The data was just punched out.
             Err(Errno::NXIO) => self.size_bytes,
             result => result?,
         };
-        // The file system below may have smaller blocks than the volume.
+        // The underlying file system may have smaller blocks than the volume.
         Ok(start / BLOCK_BYTES * BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES))
     }
 }
 
-/// The beginning of a run, up to where content begins or ends. The content doesn't end before the run begins.
+/// Returns the first extent of `run`, which stops where data starts or ends. `content` must not end before
+/// `run` starts.
 fn first_piece(run: Range<u64>, content: &Range<u64>) -> Piece {
     if run.start < content.start {
         Piece::Hole(run.start..run.end.min(content.start))

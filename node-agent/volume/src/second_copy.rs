@@ -1,7 +1,8 @@
-//! A second copy of a volume that stays in use. It gets one state after the other.
+//! A replica of a volume that stays in use, updated one snapshot at a time.
 //!
-//! A state is what the source has while it is frozen. It comes in rounds, of which only the last one needs the volume frozen,
-//! and the copy becomes this state when all of them are on its disk and its consistency group is committed.
+//! A snapshot is the content of the source volume while it is frozen. It arrives in rounds, of which only the
+//! last requires the freeze. The replica switches to the snapshot once all rounds are on disk and its
+//! consistency group is committed.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -15,69 +16,68 @@ use crate::loop_device::LoopDevice;
 use crate::sums::list_sums;
 use crate::target::{ApplyError, Target};
 
-/// A second copy can't be opened, or can't take a round.
+/// An error while opening a volume replica or applying a round to it.
 #[derive(Debug, Error)]
 pub enum CopyError {
-    /// Somebody else has it.
-    #[error("the copy in {dir} is open already, in this process or another one; close it there first")]
+    /// The replica's directory is locked.
+    #[error("the volume replica in {dir} is already open in this or another process; close it first")]
     Busy {
-        /// Where the copy is.
         dir: PathBuf,
     },
-    /// It is a volume now.
-    #[error("{image} is mounted as a volume, and can't become another state; unmount it first")]
+    /// The replica's image is in use as a volume.
+    #[error("cannot update volume replica {image} while it is mounted; unmount it first")]
     Mounted {
-        /// The image of the copy.
         image: PathBuf,
     },
-    /// Nobody knows whether the source has left out the right blocks.
+    /// A round arrived without a prior [`SecondCopy::begin`], so the sender may have skipped blocks that the
+    /// replica lacks.
     #[error(
-        "a round comes for {image}, but no source has begun with this copy since it was opened or has failed"
+        "unexpected round for volume replica {image}: no resync was started since the replica was opened or last failed"
     )]
     NotBegun {
-        /// The image of the copy.
         image: PathBuf,
     },
-    /// The round can't be used.
+    /// The round could not be applied.
     #[error(transparent)]
     Round(#[from] ApplyError),
-    /// The disk fails or is full.
+    /// An I/O operation failed, for example because the disk is full.
     #[error(transparent)]
     Failed(#[from] Failure),
 }
 
-/// What came in a round.
+/// The result of receiving one round into a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Taken {
-    /// How much it was.
     pub summary: Summary,
-    /// The round was the last one of a state, which [`SecondCopy::commit`] can now make the copy.
+    /// Whether the round completed a snapshot, which [`SecondCopy::commit`] can now commit.
     pub is_new_state: bool,
 }
 
-/// A second copy of a volume, in a directory of its own: one whole state of the volume, or none yet.
+/// A volume replica in its own directory. It holds one complete snapshot of the volume, or none yet.
 ///
-/// Nobody else can open the copy as long as this value lives.
+/// The replica stays locked while this value lives.
 #[derive(Debug)]
 pub struct SecondCopy {
     files: CopyFiles,
     most_bytes: u64,
-    /// Whether the image is one whole state.
+    /// Whether the image holds a complete snapshot.
     has_state: bool,
-    /// Which round comes next; none until a source begins.
+    /// Number of the next expected round, or `None` until a resync is started.
     next_round: Option<u64>,
-    /// What has come of the next state.
+    /// Receiver for the snapshot that is being transferred.
     arriving: Option<Target>,
 }
 
 impl SecondCopy {
-    /// Opens the copy in a directory, which exists. If an earlier process died while it wrote a state into the image that had
-    /// arrived completely, that is done now. What had arrived in part is forgotten.
+    /// Opens the replica in the existing directory `dir`. Completes a commit that a crash interrupted, and
+    /// discards a partially received snapshot.
     ///
-    /// The volume may have a size of `most_bytes`. While a state arrives, the copy can take twice as much of the disk.
+    /// `most_bytes` is the maximum volume size. While a snapshot is being received, the replica can use twice
+    /// that much disk space.
     ///
     /// # Errors
-    /// When the copy is open already, the disk fails, or a state has to be written into an image that is mounted.
+    /// Fails if the replica is already open, if a commit must be completed while the image is mounted, or on
+    /// I/O errors.
     pub fn open(dir: &Path, most_bytes: u64) -> Result<Self, CopyError> {
         let files = CopyFiles::lock(dir)?.ok_or_else(|| CopyError::Busy { dir: dir.to_owned() })?;
         let mut copy = Self { files, most_bytes, has_state: false, next_round: None, arriving: None };
@@ -85,13 +85,14 @@ impl SecondCopy {
         Ok(copy)
     }
 
-    /// Begins with a new source, and forgets what has come of an unfinished state. Returns the sums that the source needs for
-    /// [`Source::skip`]: at most 2 MiB, and none if there is no state yet. This reads the whole image.
+    /// Starts a resync with a new sender and discards any incomplete snapshot. Returns the checksums that the
+    /// sender needs for [`Source::skip`]: at most 2 MiB, and empty if there is no snapshot yet. Reads the
+    /// whole image.
     ///
-    /// Call it before the first round of each source, and after each error.
+    /// Call this before each sender's first round, and after any error.
     ///
     /// # Errors
-    /// When the image is mounted, or the disk fails.
+    /// Fails if the image is mounted, or on I/O errors.
     ///
     /// [`Source::skip`]: crate::Source::skip
     pub fn begin(&mut self) -> Result<Vec<u64>, CopyError> {
@@ -108,32 +109,34 @@ impl SecondCopy {
         Ok(sums)
     }
 
-    /// Takes one round, and reads nothing beyond it. The last round of a state is that of [`Source::send_rest`].
+    /// Receives one round without reading past its end. The round from [`Source::send_rest`] completes a
+    /// snapshot.
     ///
     /// # Errors
-    /// When the stream is damaged or hostile, or the disk is full. The copy is what it was.
+    /// Fails if the stream is corrupt or invalid, or the disk is full. The replica is then unchanged.
     ///
     /// [`Source::send_rest`]: crate::Source::send_rest
     pub fn take(&mut self, round: impl Read) -> Result<Taken, CopyError> {
-        // Nothing is arriving any more, and no round comes next, if this fails.
+        // Take both fields, so that a failure discards the snapshot and rejects further rounds.
         let (arriving, number) = (self.arriving.take(), self.next_round.take());
         let number = number.ok_or_else(|| CopyError::NotBegun { image: self.files.image.clone() })?;
         let taken = self.take_round(arriving, number, round);
         if taken.is_ok() {
             self.next_round = Some(number + 1);
         } else {
-            // This gives back its room on the disk. If it fails, the next beginning does it.
+            // Free the staging file's disk space. If this fails, the next resync removes the file.
             let _ = remove(&self.files.arriving);
         }
         taken
     }
 
-    /// Makes the snapshot that each replica of a group has received its contents: of all replicas or of none, whatever crashes.
-    /// All replicas are in the same file system.
+    /// Commits the received snapshots of a consistency group atomically: even after a crash, either all
+    /// replicas are updated or none. The replicas must be on the same file system.
     ///
     /// # Errors
-    /// When a snapshot is incomplete or the disk is full; then all replicas are what they were. If the disk fails after the commit,
-    /// a replica has no [`SecondCopy::image`] until [`SecondCopy::begin`] or [`SecondCopy::open`] has completed the commit.
+    /// Fails if a snapshot is incomplete or the disk is full; all replicas are then unchanged. After an I/O
+    /// error past the commit point, a replica has no [`SecondCopy::image`] until [`SecondCopy::begin`] or
+    /// [`SecondCopy::open`] completes the commit.
     pub fn commit(group: &mut [SecondCopy]) -> Result<(), CopyError> {
         let Some(first) = group.first() else { return Ok(()) };
         let record = first.files.new_record()?;
@@ -149,7 +152,8 @@ impl SecondCopy {
         Ok(remove(&record)?)
     }
 
-    /// The image, if it is a whole state. Drop this value before you mount or rename it.
+    /// Returns the image's path if it holds a complete snapshot. Drop the replica before mounting or renaming
+    /// the image.
     #[must_use]
     pub fn image(&self) -> Option<PathBuf> {
         self.has_state.then(|| self.files.image.clone())
@@ -185,7 +189,8 @@ impl SecondCopy {
 
     fn recover(&mut self) -> Result<(), CopyError> {
         self.has_state = false;
-        // Only then, because a volume that was unmounted a moment ago may still be attached.
+        // Check only if there is something to write, because a volume that was just unmounted may still be
+        // attached.
         if self.files.has_arrived()? {
             self.refuse_mounted()?;
         }

@@ -1,14 +1,15 @@
-//! Source: a volume goes out in rounds while it is written to.
+//! The sending side of a volume transfer: sends a volume in rounds while it is being written to.
 //!
-//! A block that changes while it is read arrives torn or old. That does no harm: its write is done after the read, is heard
-//! of then, and so the block goes again with the next round. In the last round nobody writes.
+//! A block that changes while it is read arrives torn or stale. That is harmless: the write completes after
+//! the read and is tracked then, so the next round sends the block again. During the final round the volume
+//! is frozen.
 //!
 //! If the tracker fails its audit, the image is compared with the checksums of what was sent, and whatever differs is sent.
 //!
-//! The image is read through the page cache of the file system below, while the loop device writes to it past that cache
-//! (direct I/O). What is read is right all the same: each round takes the list of written blocks first, then empties the
-//! cache of this file, and only then reads; so it gets from the disk what was there when the list was taken, or something
-//! newer. Where the device has no direct I/O it uses the same cache as we do, and what isn't on the disk yet stays in there.
+//! The image is read through the page cache of the underlying file system, which the loop device bypasses
+//! (direct I/O). Reads are still correct, because each round first takes the list of written blocks, then
+//! drops the file's cached pages, and only then reads. It thus gets data at least as new as the list. Without
+//! direct I/O the device shares the page cache with the reader, and dirty pages stay cached.
 
 use std::fmt;
 use std::fs::File;
@@ -29,55 +30,52 @@ use crate::stream::{Record, RecordWriter};
 use crate::sums::{SentSums, find_same};
 use crate::tracker::{Activity, BUFFER_KIB, TrackError, Tracker, TrackingGap};
 
-/// A volume can't be sent.
+/// An error while sending a volume.
 #[derive(Debug, Error)]
 pub enum SendError {
-    /// It can't be worked with.
+    /// The mounted volume could not be opened or synced.
     #[error(transparent)]
     Mount(#[from] MountError),
-    /// Another volume is there.
-    #[error("{image} is not the volume that is mounted at {dir}, or not any more")]
+    /// The volume mounted at the directory is not backed by the image.
+    #[error("the volume mounted at {dir} is not, or is no longer, backed by {image}")]
     OtherVolume {
-        /// What should be there.
         image: PathBuf,
-        /// Where it should be mounted.
         dir: PathBuf,
     },
-    /// Somebody could write while the rest is sent.
+    /// The final round was requested with the freeze guard of a different volume.
     #[error("the volume at {dir} is not frozen")]
     NotFrozen {
-        /// Where it is mounted.
         dir: PathBuf,
     },
-    /// It isn't known which blocks are written.
-    #[error("track the writes to a volume")]
+    #[error("failed to track writes to the volume")]
     Track(#[from] TrackError),
-    /// The image can't be read.
+    /// The image could not be read.
     #[error(transparent)]
     Failed(#[from] Failure),
-    /// The stream failed.
-    #[error("send a volume")]
+    /// Writing to the stream failed.
+    #[error("failed to send the volume")]
     Send(#[source] io::Error),
-    /// Nobody knows which of its blocks are old.
-    #[error("{image} was written to while it was sent")]
+    /// The image was modified while it had to stay unchanged, so the copy may be inconsistent.
+    #[error("volume image {image} was modified while it was being sent")]
     Written {
-        /// The volume.
         image: PathBuf,
     },
-    /// An earlier round has failed: nobody knows what the target has.
-    #[error("an earlier round of this volume has failed; begin the copy anew")]
+    /// An earlier round failed, so the receiver's state is unknown.
+    #[error("an earlier round of this volume transfer failed; restart the transfer")]
     Spent,
 }
 
-/// Sends a volume that isn't mounted as one round, without what a copy with these `sums` has already (see [`Source::skip`]).
+/// Sends an unmounted volume in a single round, skipping the chunks that match the receiver's checksums
+/// `sums` (see [`Source::skip`]).
 ///
 /// # Errors
-/// When the image can't be read or was written to meanwhile, for instance because it was mounted, or when `out` fails.
+/// Fails if the image can't be read or is modified meanwhile (for example by mounting it), or if writing to
+/// `out` fails.
 pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<Summary, SendError> {
     let image = File::open(path).map_err(failed("open", path))?;
-    let written = || image.metadata().and_then(|image| image.modified()).map_err(failed("look at", path));
+    let written = || image.metadata().and_then(|image| image.modified()).map_err(failed("stat", path));
     let before = written()?;
-    let size_bytes = image.metadata().map_err(failed("look at", path))?.len();
+    let size_bytes = image.metadata().map_err(failed("stat", path))?.len();
     let mut all = Blocks::default();
     all.insert(0..size_bytes);
     find_same(&image, path, size_bytes, sums)?.into_iter().for_each(|part| all.remove(part));
@@ -93,21 +91,21 @@ pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<S
     out.finish(true).map_err(SendError::Send)
 }
 
-/// A volume that is sent in rounds. After an error in one it is of no use until [`Source::skip`]. It doesn't keep the volume
-/// from being unmounted.
+/// Sends a mounted volume in rounds. After a failed round it is unusable until [`Source::skip`] is called. It
+/// doesn't keep the volume from being unmounted.
 #[derive(Debug)]
 pub struct Source {
     path: PathBuf,
     dir: PathBuf,
     image: File,
-    /// The loop device that we listen to.
+    /// Device number of the tracked loop device.
     number: u64,
     tracker: Tracker,
     on_gap: GapHandler,
     /// The device's counters when its changes were last collected.
     collected_at: Sectors,
     sent: SentSums,
-    /// Which blocks the target doesn't have as they are.
+    /// Blocks that are missing or outdated at the receiver.
     left: Blocks,
     rounds: u64,
     spent: bool,
@@ -122,10 +120,10 @@ impl fmt::Debug for GapHandler {
 }
 
 impl Source {
-    /// Begins to listen which blocks of a mounted volume are written. Nothing has been read of it.
+    /// Starts tracking writes to the volume `image`, which is mounted at `dir`. Reads no data yet.
     ///
     /// # Errors
-    /// When this volume isn't mounted there, or the kernel doesn't say which blocks are written.
+    /// Fails if `image` isn't mounted at `dir`, or the kernel doesn't support write tracking.
     pub fn open(image: &Path, dir: &Path) -> Result<Self, SendError> {
         Self::open_with_buffer(image, dir, BUFFER_KIB)
     }
@@ -138,7 +136,7 @@ impl Source {
         let image = File::open(path).map_err(failed("open", path))?;
         let tracker = Tracker::start(number, buffer_kib)?;
         let mut left = Blocks::default();
-        left.insert(0..image.metadata().map_err(failed("look at", path))?.len());
+        left.insert(0..image.metadata().map_err(failed("stat", path))?.len());
         Ok(Self {
             path: path.to_owned(),
             dir: dir.to_owned(),
@@ -154,23 +152,23 @@ impl Source {
         })
     }
 
-    /// Sets who is told when the tracked writes don't match the device's counters. The copy is still correct then, but the
-    /// whole image has to be read, possibly while the volume is frozen.
+    /// Sets a callback for when the tracked writes don't match the device's counters. The copy is still
+    /// correct then, but the whole image has to be read, possibly while the volume is frozen.
     #[must_use]
     pub fn on_gap(self, handler: impl Fn(TrackingGap) + Send + 'static) -> Self {
         Self { on_gap: GapHandler(Box::new(handler)), ..self }
     }
 
-    /// Begins anew, with a copy that has these sums already (of [`SecondCopy::begin`]): the next round has number 0, and sends
-    /// only what differs. What is written from now on is sent in any case.
+    /// Restarts the transfer against a replica that has the checksums `sums` (from [`SecondCopy::begin`]).
+    /// The next round is number 0 and sends only the chunks that differ, plus any blocks written from now on.
     ///
     /// # Errors
-    /// When the image can't be read.
+    /// Fails if the image can't be read.
     ///
     /// [`SecondCopy::begin`]: crate::SecondCopy::begin
     pub fn skip(&mut self, sums: &[u64]) -> Result<(), SendError> {
         self.spent = true;
-        // As in a round: the list of written blocks is taken first, and then the image is read from the disk.
+        // As in a round, take the list of written blocks first and only then read the image from disk.
         let (size_bytes, _) = self.take_changes(Activity::Live)?;
         self.sent = SentSums::of_list(sums);
         self.compare(size_bytes)?;
@@ -178,25 +176,26 @@ impl Source {
         Ok(())
     }
 
-    /// How much content the next round would send. What programs have written goes to the image first.
+    /// Syncs the volume and returns the number of data bytes that the next round would send.
     ///
     /// # Errors
-    /// When the volume isn't mounted any more, or the disk fails.
+    /// Fails if the volume is no longer mounted, or on I/O errors.
     pub fn pending(&mut self) -> Result<u64, SendError> {
         sync(&self.dir)?;
         let size_bytes = self.collect(Activity::Live)?;
         let (mut pieces, mut bytes) = (Pieces::new(&self.image, size_bytes), 0);
-        while let Some(piece) = pieces.next(&self.left).map_err(failed("find the holes of", &self.path))? {
+        while let Some(piece) = pieces.next(&self.left).map_err(failed("find holes in", &self.path))? {
             bytes += piece.data_bytes();
         }
         Ok(bytes)
     }
 
-    /// Sends a round, as long as `goes_on` says so; it is asked before each piece of at most 1 MiB. What is left out is left to
-    /// the next round. What programs have written goes with it if it has reached the image: call [`Source::pending`] before.
+    /// Sends one round, stopping early when `goes_on` returns false; it is called before each record of at
+    /// most 1 MiB. Unsent blocks carry over to the next round. Only writes that have reached the image are
+    /// included, so call [`Source::pending`] first.
     ///
     /// # Errors
-    /// When the image can't be read, or `out` fails.
+    /// Fails if the image can't be read, or writing to `out` fails.
     pub fn send_while(
         &mut self,
         out: &mut impl Write,
@@ -205,11 +204,12 @@ impl Source {
         self.round(out, goes_on, Activity::Live)
     }
 
-    /// Sends everything that is left of a frozen volume. Then the target has exactly the same files. (Of blocks that are free
-    /// it may have old content: ext4 may discard them later.)
+    /// Sends the final round of a frozen volume, after which the receiver has exactly the same files. Free
+    /// blocks may still differ, because ext4 can discard them later.
     ///
     /// # Errors
-    /// As those of [`Source::send_while`], when another volume is frozen, and when somebody has thawed this one.
+    /// As for [`Source::send_while`], and if `frozen` belongs to another volume or this volume was thawed and
+    /// written to.
     pub fn send_rest(&mut self, out: &mut impl Write, frozen: &Frozen) -> Result<Summary, SendError> {
         if frozen.dir != self.dir {
             return Err(SendError::NotFrozen { dir: self.dir.clone() });
@@ -217,20 +217,15 @@ impl Source {
         self.round(out, &|| true, Activity::Frozen)
     }
 
-    /// Whether the image is exactly what [`Source::send_rest`] has sent, free blocks included. This is decided by the device's
-    /// counters alone.
-    ///
-    /// # Errors
-    /// When the counters can't be read.
+    /// Whether the image is still exactly what [`Source::send_rest`] sent, including free blocks, judging by
+    /// the device's counters alone.
     pub fn is_unchanged(&self) -> Result<bool, SendError> {
         let now = self.tracker.counters()?;
         Ok(now.is_idle && now.sectors == self.collected_at)
     }
 
-    /// For fault injection: forgets the writes that haven't been sent yet, in a way that no audit notices.
-    ///
-    /// # Errors
-    /// As those of [`Source::pending`].
+    /// For fault injection: discards the writes that haven't been sent yet, in a way that the audit doesn't
+    /// detect.
     pub fn lose_pending_writes(&mut self) -> Result<(), SendError> {
         self.pending()?;
         self.left = Blocks::default();
@@ -264,7 +259,7 @@ impl Source {
         Ok(summary)
     }
 
-    /// Adds what was written to what is left, and returns the size of the image.
+    /// Adds the newly written blocks to the set of blocks to send, and returns the image's size.
     fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
         let was_spent = std::mem::replace(&mut self.spent, true);
@@ -277,7 +272,8 @@ impl Source {
         Ok(size_bytes)
     }
 
-    /// If the volume has been unmounted and mounted again, it may be on another device, which isn't tracked.
+    /// Takes the tracked changes. Fails if the volume was remounted on a different loop device, which isn't
+    /// tracked.
     fn take_changes(&mut self, activity: Activity) -> Result<(u64, Option<TrackingGap>), SendError> {
         if open_volume(&self.dir)?.1 != self.number {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
@@ -285,11 +281,11 @@ impl Source {
         let changes = self.tracker.take(activity)?;
         self.left.merge(&changes.blocks);
         self.collected_at = changes.counters;
-        // After that: if it has grown since, what was written there is heard of later.
-        Ok((self.image.metadata().map_err(failed("look at", &self.path))?.len(), changes.gap))
+        // Read the size last: if the image has grown since, writes to the new part are reported later.
+        Ok((self.image.metadata().map_err(failed("stat", &self.path))?.len(), changes.gap))
     }
 
-    /// Finds out by checksums what the target lacks. This reads the whole image.
+    /// Recomputes from checksums which blocks the receiver lacks. Reads the whole image.
     fn compare(&mut self, size_bytes: u64) -> Result<(), SendError> {
         let same = find_same(&self.image, &self.path, size_bytes, &self.sent.list())?;
         self.left.insert(0..size_bytes);

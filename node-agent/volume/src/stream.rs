@@ -1,15 +1,17 @@
-//! The stream of one round: records, each with a header of four numbers (little-endian), and then its data.
+//! The wire format of one round: a sequence of records, each a header of four little-endian `u64`s followed
+//! by its data.
 //!
 //! ```text
 //! kind, first, second, checksum                kind    first     second
 //!                                              START   round     size of the image
-//!                                              DATA    offset    length, then so many bytes
+//!                                              DATA    offset    length of the data that follows
 //!                                              HOLE    offset    length
 //!                                              END     1 if the copy is complete, else 0
 //! ```
 //!
-//! The checksum of the last record covers those of all others. So a record that is missing, repeated or in the wrong place is
-//! noticed in the end, and a damaged one at once. This guards against accidents; against attackers there is mutual TLS below.
+//! The last record's checksum covers those of all others. A corrupt record is detected immediately, and a
+//! missing, repeated or reordered one at the end. This protects against accidents only; the transport's
+//! mutual TLS protects against attackers.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -20,64 +22,62 @@ use twox_hash::XxHash3_64;
 use crate::Summary;
 use crate::blocks::in_memory;
 
-/// The most data a record has.
+/// Maximum data length of one record.
 pub(crate) const DATA_BYTES_MAX: u64 = 1 << 20;
 
 const HEADER_BYTES: usize = 32;
 
-/// Says that a volume begins, and in which format.
+/// Kind of the first record, which doubles as magic number and format version.
 const START: u64 = u64::from_le_bytes(*b"volume 1");
 const DATA: u64 = 1;
 const HOLE: u64 = 2;
 const END: u64 = 3;
 
-/// A stream is broken.
+/// An error while reading or decoding a volume stream.
 #[derive(Debug, Error)]
 pub enum StreamError {
-    /// Nothing more can be read.
-    #[error("read the stream of a volume")]
+    #[error("failed to read the volume stream")]
     Read(#[from] io::Error),
-    /// It ended before its last record.
-    #[error("the stream of a volume ended early, after {bytes} bytes")]
+    /// The stream ended before its last record.
+    #[error("volume stream is truncated after {bytes} bytes")]
     Truncated {
-        /// How far it came.
+        /// Stream offset of the incomplete record.
         bytes: u64,
     },
     /// A record has an unknown kind.
-    #[error("the stream has no volume in the format of this version, or is damaged, after {bytes} bytes")]
+    #[error("unknown record at byte {bytes} of the volume stream: the stream is corrupt or has an unsupported format version")]
     Unknown {
-        /// Where the record begins.
+        /// Stream offset of the record.
         bytes: u64,
     },
-    /// A record is damaged, missing, repeated or in the wrong place.
-    #[error("a checksum in the stream of a volume does not match, after {bytes} bytes")]
+    /// A record is corrupt, missing, repeated or out of order.
+    #[error("checksum mismatch at byte {bytes} of the volume stream")]
     Checksum {
-        /// Where the record begins.
+        /// Stream offset of the record.
         bytes: u64,
     },
-    /// A record has too much data.
-    #[error("a record has {data_bytes} bytes of data, the longest may have {DATA_BYTES_MAX}")]
+    #[error("volume stream record of {data_bytes} bytes exceeds the maximum of {DATA_BYTES_MAX} bytes")]
     TooLong {
-        /// Its length.
         data_bytes: u64,
     },
 }
 
-/// One step of a round.
+/// One record of a volume stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
-    /// The round begins. The image has this size from now on.
+    /// Starts a round and sets the image's size.
     Start { round: u64, size_bytes: u64 },
-    /// Content.
+    /// Block data at an offset in the image.
     Data { offset: u64, data: &'a [u8] },
-    /// There is nothing here, or no more.
+    /// A range of the image that was never written or has been discarded.
     Hole { offset: u64, bytes: u64 },
-    /// The round ends. `complete` says that the copy is now the same as the source, in which nobody can write.
+    /// Ends a round. `complete` means that the source was frozen and the copy is now identical to it.
     End { complete: bool },
 }
 
 impl<'a> Record<'a> {
-    /// Which bytes of the image it is about. There are none if it begins or ends a round, or if no file can have them.
+    /// Returns the byte range of the image that the record covers, or `None` for start and end records and
+    /// for ranges that overflow.
     pub(crate) fn range(self) -> Option<Range<u64>> {
         let (offset, bytes) = match self {
             Self::Data { offset, data } => (offset, data.len() as u64),
@@ -130,7 +130,7 @@ impl<W: Write> RecordWriter<W> {
         Ok(())
     }
 
-    /// Ends the stream.
+    /// Writes the end record and flushes the stream.
     pub(crate) fn finish(mut self, complete: bool) -> io::Result<Summary> {
         self.write(Record::End { complete })?;
         self.out.flush()?;
@@ -138,11 +138,11 @@ impl<W: Write> RecordWriter<W> {
     }
 }
 
-/// Reads the records of one round, and nothing beyond them.
+/// Reads the records of one round, without reading past its end.
 pub(crate) struct RecordReader<R> {
     source: R,
     sums: Checksums,
-    /// Room for the data of the longest record.
+    /// Buffer large enough for the data of the longest record.
     buffer: Vec<u8>,
     pub(crate) summary: Summary,
 }
@@ -183,7 +183,7 @@ impl Summary {
                 self.data_bytes += data.len() as u64;
                 self.stream_bytes += data.len() as u64;
             }
-            // A hostile stream may say anything.
+            // Hole lengths are untrusted and could overflow.
             Record::Hole { bytes, .. } => self.hole_bytes = self.hole_bytes.saturating_add(bytes),
             Record::Start { .. } | Record::End { .. } => {}
         }
@@ -205,17 +205,18 @@ fn fill(source: &mut impl Read, buffer: &mut [u8], bytes: u64) -> Result<(), Str
     })
 }
 
-/// The checksums of a round's records, one after the other.
+/// Computes the checksums of a round's records in sequence.
 ///
-/// That of the last record covers all others, so a record that is missing or comes twice is noticed. The others each cover their own
-/// record alone: the same content makes the same stream, of which a backup stores only what is new.
+/// The last record's checksum covers all others, which detects missing or repeated records. Every other
+/// checksum covers only its own record, so identical content yields identical bytes, which backups can
+/// deduplicate.
 #[derive(Debug, Default)]
 struct Checksums {
     all: u64,
 }
 
 impl Checksums {
-    /// The checksum of the next record, of which the header's last eight bytes are left out.
+    /// Returns the checksum of the next record, excluding the header's last eight bytes (the checksum field).
     fn of(&mut self, header: &[u8; HEADER_BYTES], data: &[u8]) -> u64 {
         let is_last = header[..8] == END.to_le_bytes();
         let seed = XxHash3_64::oneshot_with_seed(if is_last { self.all } else { 0 }, &header[..24]);
@@ -225,7 +226,7 @@ impl Checksums {
     }
 }
 
-/// A header without its checksum.
+/// Encodes a record header, leaving its checksum field zero.
 fn encode_numbers(numbers: [u64; 3]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header
@@ -257,7 +258,7 @@ mod tests {
         Record::End { complete: true },
     ];
 
-    /// The stream of some records, each by itself.
+    /// Encodes records as one stream and returns the bytes of each record separately.
     fn written(records: &[Record<'_>]) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
         let mut writer = RecordWriter::new(&mut out);
@@ -269,7 +270,7 @@ mod tests {
         ends.windows(2).map(|ends| out[ends[0]..ends[1]].to_vec()).collect()
     }
 
-    /// Reads as many records as [`RECORDS`] has, and says whether they are those.
+    /// Returns whether the stream decodes to [`RECORDS`].
     fn is_accepted(stream: &[u8]) -> Result<bool, StreamError> {
         let mut reader = RecordReader::new(stream);
         for expected in RECORDS {
@@ -280,7 +281,7 @@ mod tests {
         Ok(true)
     }
 
-    /// Reads a whole round, whatever it is about.
+    /// Reads a whole round, ignoring its content.
     fn read_all(stream: &[u8]) -> Result<(), StreamError> {
         let mut reader = RecordReader::new(stream);
         while !matches!(reader.next()?, Record::End { .. }) {}

@@ -1,10 +1,10 @@
-//! Sums of the parts of an image. By them a source finds out what a copy needn't get again.
+//! Per-chunk checksums of an image, which let a sender skip the chunks that the receiver already has.
 //!
-//! A list of sums begins with the length of a part. That depends on the size of the image: a program that writes everywhere in
-//! a small volume changes few parts of it, and the list of a large volume still fits into one message.
+//! A checksum list starts with the chunk size, which depends on the image's size: scattered writes to a small
+//! volume invalidate little data, and the list of a large volume still fits into one message.
 //!
-//! Holes are no content here, not even zeroes: so a copy that has zeroes where the source has a hole differs from it. The sum
-//! of a hole is zero.
+//! Holes are distinct from zeroes, so a copy that has zeroes where the source has a hole differs from it. The
+//! checksum of a hole is zero.
 
 use std::fs::File;
 use std::ops::Range;
@@ -17,35 +17,38 @@ use crate::failure::Failure;
 use crate::image_reader::{ImageReader, forget_cached};
 use crate::stream::Record;
 
-/// The most parts that an image is divided into. Their sums take 2 MiB.
+/// Maximum number of chunks per image. Their checksums take 2 MiB.
 const PARTS_MAX: u64 = 1 << 18;
 
-/// The sum of a part whose content isn't known. A real sum has this value as rarely as two sums collide.
+/// Placeholder checksum of a chunk whose content is unknown. A real checksum equals it only as often as any
+/// two collide.
 const UNKNOWN: u64 = u64::MAX;
 
-/// The sums of what the receiver has, kept by the sender from the records that it sends. They tell what to send when tracking
-/// has failed. A part that was updated only in places has no known sum, and is then sent again.
+/// Checksums of the receiver's copy, which the sender computes from the records it sends. They determine what
+/// to resend when write tracking fails. A chunk that was only partly updated has no known checksum and is
+/// resent.
 #[derive(Debug, Default)]
 pub(crate) struct SentSums {
     part_bytes: u64,
     sums: Vec<u64>,
-    /// Where the last record ended, and the sum of its part so far, if the part was sent from its start without a gap.
+    /// End offset of the last record and the running checksum of its chunk, if that chunk was sent
+    /// contiguously from its start.
     partial: Option<(u64, u64)>,
 }
 
 impl SentSums {
-    /// Starts from the receiver's own list.
+    /// Starts from the checksum list that the receiver reported.
     pub(crate) fn of_list(list: &[u64]) -> Self {
         let Some((&part_bytes, sums)) = list.split_first() else { return Self::default() };
         Self { part_bytes, sums: sums.to_vec(), partial: None }
     }
 
-    /// The list for [`find_same`].
+    /// Returns the checksum list in the format that [`find_same`] takes.
     pub(crate) fn list(&self) -> Vec<u64> {
         [&[self.part_bytes], &self.sums[..]].concat()
     }
 
-    /// Notes a record that was sent. A round begins with [`Record::Start`].
+    /// Updates the checksums with a record that was sent. Each round must start with [`Record::Start`].
     pub(crate) fn note(&mut self, record: Record<'_>) {
         match record {
             Record::Start { size_bytes, .. } => self.resize(size_bytes),
@@ -78,7 +81,7 @@ impl SentSums {
     }
 }
 
-/// The list of an image's sums.
+/// Computes an image's checksum list: the chunk size, followed by one checksum per chunk.
 pub(crate) fn list_sums(image: &File, path: &Path, size_bytes: u64) -> Result<Vec<u64>, Failure> {
     let part_bytes = part_bytes(size_bytes);
     let mut list = sum_up(image, path, size_bytes, part_bytes)?;
@@ -86,7 +89,8 @@ pub(crate) fn list_sums(image: &File, path: &Path, size_bytes: u64) -> Result<Ve
     Ok(list)
 }
 
-/// Where an image has what another one had, of which this is the list. That came from another node and may say anything.
+/// Returns the byte ranges in which an image matches the checksum list `list`. The list comes from another
+/// node and is untrusted.
 pub(crate) fn find_same(
     image: &File,
     path: &Path,
@@ -102,7 +106,8 @@ pub(crate) fn find_same(
     Ok(same_parts(&sums, others, part_bytes))
 }
 
-/// How long each part of an image is: a power of two, so that records end where parts end, or within one.
+/// Returns the chunk size for an image. It is a power of two, so that record boundaries align with chunk
+/// boundaries.
 fn part_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(PARTS_MAX).next_power_of_two().max(BLOCK_BYTES)
 }
@@ -112,7 +117,7 @@ fn same_parts(one: &[u64], other: &[u64], part_bytes: u64) -> Vec<Range<u64>> {
     pairs.map(|(at, _)| at * part_bytes..(at + 1) * part_bytes).collect()
 }
 
-/// Sums up each part of an image, as it is on the disk.
+/// Computes the checksum of each chunk of an image, reading from disk rather than the page cache.
 fn sum_up(image: &File, path: &Path, size_bytes: u64, part_bytes: u64) -> Result<Vec<u64>, Failure> {
     forget_cached(image, path, None)?;
     let mut sums = vec![0; in_memory(size_bytes.div_ceil(part_bytes))];
@@ -127,7 +132,7 @@ fn sum_up(image: &File, path: &Path, size_bytes: u64, part_bytes: u64) -> Result
     Ok(sums)
 }
 
-/// Adds content to the sums of all parts that it is in.
+/// Feeds data into the checksums of all chunks that it overlaps.
 fn add(sums: &mut [u64], part_bytes: u64, mut offset: u64, mut data: &[u8]) {
     while !data.is_empty() {
         let left_bytes = part_bytes - offset % part_bytes;
@@ -138,7 +143,7 @@ fn add(sums: &mut [u64], part_bytes: u64, mut offset: u64, mut data: &[u8]) {
     }
 }
 
-/// Continues the sum of a part with more of its content.
+/// Extends a chunk's running checksum with more data.
 fn chain(sum: u64, offset: u64, data: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot_with_seed(sum, &offset.to_le_bytes()), data)
 }
@@ -189,7 +194,7 @@ mod tests {
             Record::Hole { offset: 16384, bytes: 4096 },
             Record::Data { offset: 20480, data: ones },
             Record::Hole { offset: 36864, bytes: MIB },
-            // Only some blocks of the first and of the fifth part.
+            // Partial updates of the first and the fifth chunk.
             Record::Data { offset: 4096, data: &ones[4096..] },
             Record::Data { offset: 65536, data: &ones[4096..] },
         ] {
@@ -199,7 +204,7 @@ mod tests {
         add(&mut expected, 16384, 20480, ones);
         assert_eq!(sent.list()[..7], [16384, UNKNOWN, expected[1], expected[2], 0, UNKNOWN, 0]);
         sent.note(Record::Start { round: 1, size_bytes: 2 * size_bytes });
-        assert!(sent.sums.iter().all(|sum| *sum == UNKNOWN), "the parts have another size now");
+        assert!(sent.sums.iter().all(|sum| *sum == UNKNOWN), "a new chunk size should invalidate all checksums");
     }
 
     #[test]

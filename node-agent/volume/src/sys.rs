@@ -15,7 +15,7 @@ use rustix::ioctl::opcode;
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub(crate) struct LoopInfo {
-    /// Device and inode of the image, as stat(2) says them.
+    /// Device and inode number of the backing file, as reported by stat(2).
     pub(crate) device: u64,
     pub(crate) inode: u64,
     _middle: [u64; 3],
@@ -38,21 +38,24 @@ const LOOP_GET_STATUS64: u32 = 0x4C05;
 const LOOP_SET_CAPACITY: u32 = 0x4C07;
 const LOOP_CONFIGURE: u32 = 0x4C0A;
 const LOOP_CTL_GET_FREE: u32 = 0x4C82;
-/// The device goes with its last user.
+/// `LO_FLAGS_AUTOCLEAR`: detach the device when its last user closes it.
 const AUTOCLEAR: u32 = 4;
-/// Data doesn't go through the page cache of the file system below. The kernel ignores this where it doesn't work.
+/// `LO_FLAGS_DIRECT_IO`: bypass the page cache of the underlying file system. The kernel ignores the flag
+/// where it is unsupported.
 const DIRECT_IO: u32 = 16;
-/// As large as the blocks of the file system: every disk can read and write so much directly.
+/// Logical block size of the loop device. It equals the ext4 block size, at which every disk supports direct
+/// I/O.
 const DEVICE_BLOCK_BYTES: u32 = 4096;
 
-/// The number of a loop device that was free a moment ago. The kernel makes one if there is none.
+/// Returns the number of a loop device that was free at the time of the call. The kernel creates one if
+/// necessary.
 pub(crate) fn free_loop_device(control: &File) -> Result<u32> {
     // SAFETY: LOOP_CTL_GET_FREE takes no argument.
     let number = unsafe { ioctl(control, LOOP_CTL_GET_FREE, null_mut()) }?;
     u32::try_from(number).map_err(|_| Errno::RANGE)
 }
 
-/// Attaches an image to a loop device. The error is `EBUSY` if somebody else was faster.
+/// Attaches an image to a loop device. Fails with `EBUSY` if another process claimed the device first.
 pub(crate) fn attach(device: &File, image: &File) -> Result<()> {
     let image = u32::try_from(image.as_raw_fd()).map_err(|_| Errno::BADF)?;
     let flags = AUTOCLEAR | DIRECT_IO;
@@ -66,7 +69,7 @@ pub(crate) fn attach(device: &File, image: &File) -> Result<()> {
     unsafe { ioctl(device, LOOP_CONFIGURE, (&raw mut config).cast()) }.map(drop)
 }
 
-/// What is attached to a loop device. The error is `ENXIO` if nothing is.
+/// Returns a loop device's status. Fails with `ENXIO` if it has no backing file.
 pub(crate) fn loop_info(device: &File) -> Result<LoopInfo> {
     let mut info = no_info();
     // SAFETY: LOOP_GET_STATUS64 writes a `loop_info64`, which lives through the call.
@@ -86,34 +89,35 @@ fn no_info() -> LoopInfo {
     }
 }
 
-/// Makes a loop device as large as its image has become.
+/// Updates a loop device's capacity to the current size of its backing file.
 pub(crate) fn adopt_size(device: &File) -> Result<()> {
     // SAFETY: LOOP_SET_CAPACITY takes no argument.
     unsafe { ioctl(device, LOOP_SET_CAPACITY, null_mut()) }.map(drop)
 }
 
-/// Flushes the file system of a directory and stops all writes to it. The error is `EBUSY` if it is frozen already.
+/// Flushes the file system that contains `dir` and blocks all writes to it. Fails with `EBUSY` if it is
+/// already frozen.
 pub(crate) fn freeze(dir: &File) -> Result<()> {
     // SAFETY: FIFREEZE ignores its argument.
     unsafe { ioctl(dir, opcode::read_write::<c_int>(b'X', 119), null_mut()) }.map(drop)
 }
 
-/// Ends what [`freeze`] began. The error is `EINVAL` if the file system isn't frozen.
+/// Undoes [`freeze`]. Fails with `EINVAL` if the file system isn't frozen.
 pub(crate) fn thaw(dir: &File) -> Result<()> {
     // SAFETY: FITHAW ignores its argument.
     unsafe { ioctl(dir, opcode::read_write::<c_int>(b'X', 120), null_mut()) }.map(drop)
 }
 
-/// Makes the mounted ext4 file system of a directory as large as that many blocks.
+/// Resizes the mounted ext4 file system that contains `dir` to `blocks` blocks.
 pub(crate) fn resize_ext4(dir: &File, mut blocks: u64) -> Result<()> {
     // SAFETY: EXT4_IOC_RESIZE_FS reads a u64, which lives through the call.
     unsafe { ioctl(dir, opcode::write::<u64>(b'f', 16), (&raw mut blocks).cast()) }.map(drop)
 }
 
 /// # Safety
-/// `argument` must be what the request takes.
+/// `argument` must be valid for `request`.
 unsafe fn ioctl(file: &File, request: u32, argument: *mut c_void) -> Result<c_int> {
-    // SAFETY: the caller upholds it.
+    // SAFETY: the caller guarantees that `argument` is valid for `request`.
     check(unsafe { libc::ioctl(file.as_raw_fd(), request as libc::Ioctl, argument) })
 }
 

@@ -1,7 +1,7 @@
-//! Target: makes the copy of a volume that a source sends, round by round.
+//! The receiving side of a volume transfer: builds a copy of the volume, round by round.
 //!
-//! Nothing that comes is trusted: the image becomes no larger than it may, and nothing is written beyond its end. Nobody may
-//! mount it before it is finished.
+//! The stream is untrusted: the image never exceeds its size limit, and nothing is written beyond its end.
+//! The image must not be mounted before the transfer is finished.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -15,53 +15,46 @@ use crate::image::sync_parent;
 use crate::image_writer::ImageWriter;
 use crate::stream::{Record, RecordReader, StreamError};
 
-/// A round could not be taken. The copy is of no use then; delete it.
+/// An error while applying a round. The copy is unusable afterwards and must be deleted.
 #[derive(Debug, Error)]
 pub enum ApplyError {
-    /// The stream failed or is damaged.
+    /// The stream could not be read or is corrupt.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The records make no sense.
-    #[error("the stream of a volume is not in order: {reason}")]
+    /// The records violate the stream protocol.
+    #[error("invalid volume stream: {reason}")]
     Disorder {
-        /// In which way.
         reason: &'static str,
     },
-    /// A round is missing or comes again.
-    #[error("round {found} of a volume comes, when it is time for round {expected}")]
+    /// A round is missing or repeated.
+    #[error("unexpected round {found} in the volume stream, expected round {expected}")]
     Round {
-        /// Which comes.
         found: u64,
-        /// Which should.
         expected: u64,
     },
-    /// The volume is too large.
-    #[error("a volume of {size_bytes} bytes comes, where {most_bytes} are allowed")]
+    #[error("volume size of {size_bytes} bytes exceeds the limit of {most_bytes} bytes")]
     TooLarge {
-        /// Its size.
         size_bytes: u64,
-        /// The largest size it may have.
         most_bytes: u64,
     },
-    /// The source hasn't sent everything.
-    #[error("{image} is not complete; the source has not sent the rest of the frozen volume")]
+    /// The final round has not been received.
+    #[error("volume image {image} is incomplete: the source has not sent the final round")]
     Incomplete {
-        /// The copy.
         image: PathBuf,
     },
-    /// The copy can't be written.
+    /// The copy could not be written.
     #[error(transparent)]
     Failed(#[from] Failure),
-    /// An earlier round has failed.
-    #[error("an earlier round of this volume has failed; begin the copy anew")]
+    /// An earlier round failed, so the copy's state is unknown.
+    #[error("an earlier round of this volume transfer failed; restart the transfer")]
     Spent,
 }
 
-/// A copy of a volume that is being made.
+/// Receives the rounds of a volume transfer into an image file.
 #[derive(Debug)]
 pub struct Target {
     image: ImageWriter,
-    /// Which blocks have come, as content or as holes.
+    /// Blocks received so far, as data or as holes.
     arrived: Blocks,
     most_bytes: u64,
     rounds: u64,
@@ -70,17 +63,17 @@ pub struct Target {
 }
 
 impl Target {
-    /// Begins a copy in a new file. The volume may have a size of `most_bytes`. The file is no volume until
-    /// [`Target::finish`] has returned: delete it when the copying has failed, or after a crash.
+    /// Starts receiving a volume of at most `most_bytes` into a new file. The file is not a valid volume
+    /// until [`Target::finish`] returns, so delete it after a failure or a crash.
     ///
     /// # Errors
-    /// When the file exists, or can't be made.
+    /// Fails if the file already exists or can't be created.
     pub fn open(image: &Path, most_bytes: u64) -> Result<Self, ApplyError> {
         Self::open_between(image, most_bytes, 0, 0)
     }
 
-    /// Takes up a source's rounds at number `rounds`, when the volume has `size_bytes` already. The new file gets only what
-    /// comes from now on.
+    /// Starts receiving at round number `rounds` of an ongoing transfer whose volume has `size_bytes`. The
+    /// new file contains only the blocks received from then on.
     pub(crate) fn open_between(
         image: &Path,
         most_bytes: u64,
@@ -89,16 +82,16 @@ impl Target {
     ) -> Result<Self, ApplyError> {
         let mut writer = ImageWriter::create(image)?;
         writer.lengthen(size_bytes)?;
-        // Now, and not while a container stands still.
+        // Sync the directory now rather than while the container is frozen.
         sync_parent(image)?;
         let (image, arrived) = (writer, Blocks::default());
         Ok(Self { image, arrived, most_bytes, rounds, complete: false, spent: false })
     }
 
-    /// Takes one round, and reads nothing beyond it.
+    /// Applies one round to the image, without reading past the round's end.
     ///
     /// # Errors
-    /// When the stream is damaged, hostile or can't be written. The copy is of no use then.
+    /// Fails if the stream is corrupt or invalid, or the image can't be written. The copy is then unusable.
     pub fn apply(&mut self, round: impl Read) -> Result<Summary, ApplyError> {
         if std::mem::replace(&mut self.spent, true) {
             return Err(ApplyError::Spent);
@@ -107,11 +100,11 @@ impl Target {
         self.start(records.next()?)?;
         self.complete = loop {
             match records.next()? {
-                Record::Start { .. } => return disorder("it begins twice"),
+                Record::Start { .. } => return disorder("duplicate start record"),
                 Record::End { complete } => break complete,
                 record @ (Record::Data { .. } | Record::Hole { .. }) => match self.image.write(record)? {
                     Some(range) => self.arrived.insert(range),
-                    None => return disorder("it has blocks that no volume has"),
+                    None => return disorder("block range is empty, unaligned or out of bounds"),
                 },
             }
         };
@@ -121,10 +114,10 @@ impl Target {
         Ok(records.summary)
     }
 
-    /// Brings the copy to the disk. Then it can be mounted.
+    /// Syncs the copy to disk, after which it can be mounted.
     ///
     /// # Errors
-    /// When the source hasn't sent the rest of the frozen volume, or the disk fails.
+    /// Fails if the final round hasn't been received, or on I/O errors.
     pub fn finish(&mut self) -> Result<(), ApplyError> {
         if !self.is_complete() {
             return Err(ApplyError::Incomplete { image: self.image.path().to_owned() });
@@ -132,18 +125,18 @@ impl Target {
         Ok(self.image.sync()?)
     }
 
-    /// Whether the last round was the rest of a frozen volume.
+    /// Whether the last round applied was the final round of a frozen volume.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete && !self.spent
     }
 
-    /// Which blocks have come, as content or as holes.
+    /// Returns the blocks received so far, as data or as holes.
     pub(crate) fn arrived(&self) -> &Blocks {
         &self.arrived
     }
 
     fn start(&mut self, record: Record<'_>) -> Result<(), ApplyError> {
-        let Record::Start { round, size_bytes } = record else { return disorder("it has no beginning") };
+        let Record::Start { round, size_bytes } = record else { return disorder("missing start record") };
         let (expected, most_bytes) = (self.rounds, self.most_bytes);
         if round != expected {
             return Err(ApplyError::Round { found: round, expected });
@@ -152,13 +145,13 @@ impl Target {
             return Err(ApplyError::TooLarge { size_bytes, most_bytes });
         }
         if size_bytes < self.image.size_bytes() || !size_bytes.is_multiple_of(BLOCK_BYTES) {
-            return disorder("no volume can have this size");
+            return disorder("volume size is unaligned or has shrunk");
         }
         Ok(self.image.lengthen(size_bytes)?)
     }
 
-    /// After all rounds but the last: brings to the disk what came, so that little is left to do while the container stands
-    /// still.
+    /// Syncs the received data after every round but the final one, so that little is left to sync while the
+    /// container is frozen.
     fn settle(&mut self) -> Result<(), Failure> {
         if self.complete {
             return Ok(());
@@ -181,7 +174,7 @@ mod tests {
     const START: Record<'static> = Record::Start { round: 0, size_bytes: SIZE };
     const BLOCK: &[u8] = &[1; 4096];
 
-    /// Sends records to a new target, which takes at most 2 MiB, and says what it answers and how long the copy is.
+    /// Applies records to a new receiver with a 2 MiB limit. Returns the result and the copy's length.
     fn answer(records: &[Record<'_>]) -> (Result<Summary, ApplyError>, u64) {
         let place = tempfile::tempdir().unwrap();
         let path = place.path().join("copy");
@@ -207,20 +200,20 @@ mod tests {
         let data = |offset, data| vec![START, Record::Data { offset, data }];
         let hole = |offset, bytes| vec![START, Record::Hole { offset, bytes }];
         for (records, expected) in [
-            (vec![], "no beginning"),
-            (vec![START, START], "begins twice"),
+            (vec![], "missing start record"),
+            (vec![START, START], "duplicate start record"),
             (start(1, SIZE), "round 1"),
-            (start(0, 4 * SIZE), "are allowed"),
-            (start(0, u64::MAX), "are allowed"),
-            (start(0, 5000), "this size"),
-            (data(SIZE, BLOCK), "no volume has"),
-            (data(u64::MAX - 4095, BLOCK), "no volume has"),
-            (data(1, BLOCK), "no volume has"),
-            (data(0, &BLOCK[1..]), "no volume has"),
-            (data(0, &[]), "no volume has"),
-            (hole(SIZE - 4096, 8192), "no volume has"),
-            (hole(4096, u64::MAX - 4095), "no volume has"),
-            (hole(0, 0), "no volume has"),
+            (start(0, 4 * SIZE), "exceeds the limit"),
+            (start(0, u64::MAX), "exceeds the limit"),
+            (start(0, 5000), "volume size is unaligned"),
+            (data(SIZE, BLOCK), "block range"),
+            (data(u64::MAX - 4095, BLOCK), "block range"),
+            (data(1, BLOCK), "block range"),
+            (data(0, &BLOCK[1..]), "block range"),
+            (data(0, &[]), "block range"),
+            (hole(SIZE - 4096, 8192), "block range"),
+            (hole(4096, u64::MAX - 4095), "block range"),
+            (hole(0, 0), "block range"),
         ] {
             let (result, length) = answer(&records);
             let message = result.unwrap_err().to_string();

@@ -32,11 +32,13 @@ pub(crate) const SECTOR_BYTES: u64 = 512;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) sectors: Range<u64>,
-    /// Everything else counts as a write, as it does in the device's counters. That includes write-zeroes.
+    /// Whether the request is a discard. All others, including write-zeroes, count as writes, as in the
+    /// device's counters.
     pub(crate) is_discard: bool,
 }
 
-/// Records until it is dropped. Dropping it waits for RCU grace periods, which takes tens of milliseconds.
+/// Records a device's completed requests until dropped. Dropping it waits for RCU grace periods, which takes
+/// tens of milliseconds.
 #[derive(Debug)]
 pub(crate) struct Trace {
     pipe: File,
@@ -57,7 +59,7 @@ struct Instance {
 /// Removes the trace instances that killed processes have left behind. Instances in use are left alone.
 ///
 /// # Errors
-/// When tracefs can't be mounted or listed.
+/// Fails if tracefs can't be mounted or listed.
 pub fn remove_stale_traces() -> io::Result<()> {
     let instances = lock_instances(&detached("tracefs", None, &[])?, FlockOperation::LockExclusive)?;
     for entry in Dir::read_from(&instances)? {
@@ -88,13 +90,13 @@ impl Trace {
         let lock = lock_instances(&tracefs, FlockOperation::LockShared)?;
         let instance = Instance::create(tracefs)?;
         let free_buffer = instance.open("free_buffer", OFlags::WRONLY);
-        // Before any return: dropping the instance takes the lock, too.
+        // Release the lock before any early return, because dropping the instance also takes it.
         drop(lock);
         let free_buffer = free_buffer?;
         instance.set("options/disable_on_free", "1")?;
         instance.set("options/context-info", "0")?;
         instance.set("buffer_size_kb", &buffer_kib.to_string())?;
-        // The kernel's own form of a device number, not that of stat(2).
+        // The filter uses the kernel's internal device number encoding, not that of stat(2).
         let number = major(device) << 20 | minor(device);
         instance.set(&format!("{EVENT}/filter"), &format!("dev == {number} && !(rwbs ~ \"R*\")"))?;
         let pipe = instance.open("trace_pipe", OFlags::RDONLY | OFlags::NONBLOCK)?;
@@ -102,8 +104,8 @@ impl Trace {
         Ok(Self { pipe, unparsed: Vec::new(), _free_buffer: free_buffer, instance })
     }
 
-    /// Passes on the requests recorded since the last call. Other lines, such as the notice of an overrun, are skipped: the
-    /// device's counters reveal every loss, announced or not.
+    /// Calls `each` for every request recorded since the last call. Other lines, such as overrun notices, are
+    /// skipped: the device's counters reveal every loss, reported or not.
     pub(crate) fn drain(&mut self, each: impl FnMut(Request)) -> io::Result<()> {
         match self.pipe.read_to_end(&mut self.unparsed) {
             Err(cause) if cause.kind() != io::ErrorKind::WouldBlock => return Err(cause),
@@ -115,7 +117,7 @@ impl Trace {
         Ok(())
     }
 
-    /// Switches recording off or on. The kernel gives no notice of what happens while it is off.
+    /// Turns recording off or on. The kernel doesn't report events missed while it is off.
     #[cfg(test)]
     pub(crate) fn set_recording(&self, is_on: bool) {
         self.instance.set("tracing_on", if is_on { "1" } else { "0" }).unwrap();
@@ -123,7 +125,8 @@ impl Trace {
 }
 
 impl Instance {
-    /// Takes the first free name. Process ids wouldn't do: agents in different pid namespaces share one tracefs.
+    /// Creates an instance under the first free name. Process ids aren't unique enough: agents in different
+    /// pid namespaces share one tracefs.
     fn create(tracefs: OwnedFd) -> io::Result<Self> {
         let mut number = 0_u32;
         loop {
@@ -139,12 +142,12 @@ impl Instance {
     fn open(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let path = format!("{}/{name}", self.path);
         let opened = openat(&self.tracefs, &path, flags | OFlags::CLOEXEC, Mode::empty());
-        opened.map(File::from).map_err(|cause| io::Error::new(cause.kind(), format!("open {path}: {cause}")))
+        opened.map(File::from).map_err(|cause| io::Error::new(cause.kind(), format!("failed to open {path}: {cause}")))
     }
 
     fn set(&self, name: &str, value: &str) -> io::Result<()> {
         let written = self.open(name, OFlags::WRONLY)?.write_all(value.as_bytes());
-        written.map_err(|cause| io::Error::new(cause.kind(), format!("set {name} to {value}: {cause}")))
+        written.map_err(|cause| io::Error::new(cause.kind(), format!("failed to set {name} to {value}: {cause}")))
     }
 }
 

@@ -11,8 +11,8 @@
 //! can hide such a loss for a moment. While its file system is frozen nothing is written, so the numbers must be equal, and
 //! equality proves that every write was seen.
 //!
-//! ext4 goes on discarding free blocks while it is frozen. Discards must match exactly whenever the device is idle; otherwise
-//! all that were counted before the drain must be tracked.
+//! ext4 keeps discarding free blocks while it is frozen. Discards must match exactly whenever the device is
+//! idle; otherwise all that were counted before the drain must be tracked.
 
 use std::fmt;
 use std::io;
@@ -26,40 +26,40 @@ use crate::blocks::Blocks;
 use crate::counters::{Counters, Reading, Sectors};
 use crate::trace::{SECTOR_BYTES, Trace};
 
-/// The ring buffer of each CPU. It holds about 9,000 records.
+/// Size of the per-CPU trace ring buffer, which holds about 9,000 records.
 pub(crate) const BUFFER_KIB: u32 = 512;
 
 /// How often the trace is drained in the background, because a round may take minutes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often an audit is tried, and the pause in between. A record is invisible for a moment if it was written by an interrupt
-/// that came while another record was being written.
+/// Number of audit attempts, and the delay between them. A trace record is briefly invisible if an interrupt
+/// wrote it while another record was being written.
 const AUDIT_ATTEMPTS: usize = 3;
 const AUDIT_PAUSE: Duration = Duration::from_millis(1);
 
-/// How often to look for a moment in which no request completes. An attempt takes some microseconds.
+/// Maximum number of attempts to sample the counters while no request completes. Each takes a few
+/// microseconds.
 const BASELINE_ATTEMPTS: usize = 1000;
 
-/// The writes to a device can't be tracked.
+/// An error while tracking the writes to a block device.
 #[derive(Debug, Error)]
 pub enum TrackError {
     /// The trace instance can't be created or read.
-    #[error("trace block:block_rq_complete; this needs CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING")]
+    #[error("failed to trace block:block_rq_complete (requires CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING)")]
     Trace(#[source] io::Error),
     /// The device's statistics can't be read.
-    #[error("read the I/O counters of the volume's loop device")]
+    #[error("failed to read the I/O counters of the volume's loop device")]
     Counters(#[source] io::Error),
-    /// The thread can't be started.
-    #[error("start the thread that tracks a volume's writes")]
+    #[error("failed to spawn the volume write tracker thread")]
     Thread(#[source] io::Error),
 }
 
 /// A failed audit: the trace and the device disagree on how much was written since the last failed audit, or since the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackingGap {
-    /// What the trace has reported.
+    /// Sectors reported by the trace.
     pub tracked: Sectors,
-    /// What the device has counted.
+    /// Sectors counted by the device.
     pub counted: Sectors,
 }
 
@@ -70,17 +70,17 @@ pub(crate) enum Activity {
     Frozen,
 }
 
-/// What has changed on a device.
+/// The blocks of a device that changed since the last [`Tracker::take`].
 #[derive(Debug)]
 pub(crate) struct Changes {
     pub(crate) blocks: Blocks,
-    /// If this is set, any other block may have changed, too.
+    /// Set if the audit failed, in which case any other block may have changed too.
     pub(crate) gap: Option<TrackingGap>,
     /// The device's counters. `blocks` covers at least the requests that they include.
     pub(crate) counters: Sectors,
 }
 
-/// Tracks a device until it is dropped.
+/// Tracks the writes to a block device until dropped.
 #[derive(Debug)]
 pub(crate) struct Tracker(Arc<Mutex<State>>);
 
@@ -103,7 +103,7 @@ struct Sample {
 }
 
 impl Tracker {
-    /// Starts tracking a device. Whatever is written after this call is reported.
+    /// Starts tracking a device. Every write after this call is reported.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> Result<Self, TrackError> {
         let counters = Counters::open(device).map_err(TrackError::Counters)?;
         let trace = Trace::start(device, buffer_kib).map_err(TrackError::Trace)?;
@@ -116,7 +116,7 @@ impl Tracker {
         Ok(Self(state))
     }
 
-    /// Returns what has changed since the last call, and audits it.
+    /// Returns the blocks that changed since the last call, audited against the device's counters.
     pub(crate) fn take(&self, activity: Activity) -> Result<Changes, TrackError> {
         let mut state = lock(&self.0);
         let (sample, baseline) = (state.audit(activity)?, state.baseline);
@@ -133,10 +133,11 @@ impl Tracker {
     }
 }
 
-/// The background thread. It outlives the [`Tracker`], so that a frozen task never waits for the trace to be torn down.
+/// Drains the trace on a background thread. The thread outlives the [`Tracker`], so that a frozen task never
+/// waits for the trace to be torn down.
 fn keep_draining(state: &Arc<Mutex<State>>) {
     while Arc::strong_count(state) > 1 {
-        // The next `take` reports a lasting error, and its audit finds whatever was lost.
+        // The next `take` reports a persistent error, and its audit detects any lost records.
         let _ = lock(state).drain();
         thread::sleep(DRAIN_INTERVAL);
     }
@@ -178,8 +179,8 @@ impl State {
         Ok(sample)
     }
 
-    /// Starts counting from zero, at a moment when no request completes. Without such a moment the baseline is too low. That
-    /// fails a later audit needlessly, but can't hide a loss.
+    /// Resets the audit baseline at a moment when no request completes. If there is no such moment, the
+    /// baseline is too low, which fails a later audit needlessly but can't hide a loss.
     fn reset_baseline(&mut self) -> Result<(), TrackError> {
         let mut sample = self.sample()?;
         for _ in 1..BASELINE_ATTEMPTS {
@@ -217,13 +218,13 @@ impl fmt::Display for TrackingGap {
 
 #[cfg(test)]
 impl Tracker {
-    /// Runs `action` while nobody drains the trace, so that a small buffer overruns.
+    /// Runs `action` while the trace isn't drained, so that a small buffer overruns.
     pub(crate) fn without_draining(&self, action: impl FnOnce()) {
         let _state = lock(&self.0);
         action();
     }
 
-    /// Runs `action` while the kernel records nothing, and gives no notice of that.
+    /// Runs `action` with recording turned off, so that its writes are silently missed.
     pub(crate) fn without_recording(&self, action: impl FnOnce()) {
         lock(&self.0).trace.set_recording(false);
         action();
@@ -247,7 +248,7 @@ mod tests {
             (Frozen, (0, 0), (80, 0), (0, 0), true, false, "the counters are off"),
             (Frozen, (80, 16), (80, 24), (80, 16), true, false, "more discards than counted"),
             (Frozen, (80, 16), (80, 24), (80, 32), false, true, "ext4 is discarding"),
-            (Frozen, (80, 16), (80, 16), (88, 16), true, false, "somebody writes"),
+            (Frozen, (80, 16), (80, 16), (88, 16), true, false, "a write during the freeze"),
             (Live, (80, 16), (88, 16), (96, 16), false, true, "busy"),
             (Live, (80, 16), (72, 16), (96, 16), false, false, "busy, and a write was lost"),
         ] {

@@ -1,23 +1,22 @@
-//! The cluster's flat address range and what follows from a task's address:
-//! its MAC and its private range of user ids. All of it is the same on every
-//! node, so that a moved container finds what it left.
+//! The cluster's flat address range, and the MAC address and UID range that are derived from a task's IP.
+//! Both are the same on every node, so they survive a migration.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::Ipv4Addr;
 
-/// How many user ids one container may have.
+/// Size of each container's UID range.
 pub const ID_RANGE: u32 = 1 << 16;
 
-/// The cluster's address range: an IPv4 network of at least 16 hosts and at
-/// most 65,536, because a host's index numbers its id range, too.
+/// The cluster's address range: an IPv4 network of 16 to 65,536 addresses. The upper bound exists because a
+/// host index also selects a UID range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ipnet::Ipv4Net", into = "ipnet::Ipv4Net")]
 pub struct ClusterCidr(ipnet::Ipv4Net);
 
-/// The range is too small or too large.
+/// The cluster CIDR is too small or too large.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0} can't be the cluster's address range: use an IPv4 prefix of /16 to /28")]
+#[error("invalid cluster CIDR {0}: must be an IPv4 prefix from /16 to /28")]
 pub struct CidrError(ipnet::Ipv4Net);
 
 impl TryFrom<ipnet::Ipv4Net> for ClusterCidr {
@@ -53,14 +52,14 @@ impl ClusterCidr {
         self.0.prefix_len()
     }
 
-    /// The address at which the agent of each node answers questions for names: the first host's, which no task and no node has. So
-    /// what a container knows of it stays true when the container moves.
+    /// The IP of the DNS server that every agent runs: the first host address, which is never assigned to a
+    /// task or a node. It is the same on every node, so it stays valid after a migration.
     pub fn resolver(self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.0.network()) + 1)
     }
 
-    /// The range of service addresses: the neighbour of this range that forms a larger one with it, as 10.89.0.0/16 does with
-    /// 10.88.0.0/16.
+    /// The service IP range: the sibling of the cluster CIDR within their common supernet, such as
+    /// 10.89.0.0/16 for 10.88.0.0/16.
     #[must_use]
     pub fn services(self) -> ClusterCidr {
         let length = self.0.prefix_len();
@@ -68,7 +67,7 @@ impl ClusterCidr {
         ClusterCidr(ipnet::Ipv4Net::new_assert(Ipv4Addr::from(network), length))
     }
 
-    /// How many host addresses there are (without network and broadcast).
+    /// Number of host addresses, excluding the network and broadcast addresses.
     pub fn hosts(self) -> u32 {
         (1 << (32 - u32::from(self.0.prefix_len()))) - 2
     }
@@ -85,7 +84,7 @@ impl ClusterCidr {
         (1..=self.hosts()).contains(&index).then_some(index)
     }
 
-    /// First host user id of the private range that belongs to an address.
+    /// The first host UID of the private UID range that belongs to a task IP.
     pub fn id_base(self, ip: Ipv4Addr) -> Option<u32> {
         self.index(ip).map(|index| index * ID_RANGE)
     }
@@ -96,7 +95,7 @@ impl ClusterCidr {
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// The locally administered address that belongs to a task's IP.
+    /// The locally administered MAC address that is derived from a task's IP.
     pub fn of(ip: Ipv4Addr) -> Mac {
         let [a, b, c, d] = ip.octets();
         Mac([0x02, 0xd7, a, b, c, d])

@@ -1,5 +1,5 @@
-//! What one node must run and know. A pure function of the replicated state;
-//! sent as a full set first and then as diffs chained by generation.
+//! Assignments, the desired state of one node, and the reports that the node sends back. An assignment is a
+//! pure function of the replicated state. It is sent in full first, then as diffs chained by generation.
 
 use crate::checkpoint::{CheckpointFigures, CheckpointFile, Subject};
 use crate::cluster::LogPosition;
@@ -13,108 +13,107 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-/// Everything one node must run and know.
+/// The complete desired state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// Grows with every change that concerns the node.
+    /// Increases with every change that affects the node.
     pub generation: u64,
-    /// The position of the log that it was computed from. `None` on a node that has never joined a cluster.
+    /// The log position that the assignment was computed from. `None` on a node that has never joined a
+    /// cluster.
     pub position: Option<LogPosition>,
-    /// What it owns. The right to run, and the only one.
+    /// The tasks that the node owns. Nothing else gives a node the right to run a task.
     pub tasks: BTreeMap<TaskId, TaskAssignment>,
-    /// Its part in migrations that aren't over.
+    /// The node's part in unfinished migrations.
     pub migrations: BTreeMap<MigrationId, MigrationAssignment>,
-    /// Which node's underlay address frames for a task's address go to. Holds
-    /// all placed tasks of the cluster but those on this node.
+    /// Maps a task's IP to the underlay IP of its node, for tasks that migrate to or from this node and are
+    /// owned by another. Other tasks are looked up on demand.
     pub routes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// Every other node of the cluster.
+    /// The witness nodes, which this node queries when there is no leader.
     pub peers: BTreeMap<NodeName, PeerNode>,
-    /// Images it should hold, or drop, by reference.
+    /// Images that the node must store or delete, by reference.
     pub images: BTreeMap<String, ImageAssignment>,
-    /// Checkpoints it should take or keep.
+    /// Checkpoints that the node must take or store.
     pub checkpoints: BTreeMap<CheckpointName, CheckpointAssignment>,
-    /// Volumes on its disk for which it has to do something beside running their tasks.
+    /// Volumes on the node's disk that it must replicate, store as a replica, or delete.
     pub volumes: BTreeMap<VolumeDir, VolumeDuty>,
 }
 
 /// The right to run one task at one epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskAssignment {
-    /// The task.
     pub task: TaskId,
-    /// Fencing number.
+    /// The fencing epoch.
     pub epoch: Epoch,
     /// The template's revision.
     pub revision: u64,
-    /// What to run.
     pub template: Arc<Template>,
-    /// The task's address.
     pub ip: Ipv4Addr,
-    /// Run or stop.
     pub desired: Desired,
-    /// The image, if the cluster knows it.
+    /// The main container's image, if the cluster knows it.
     pub image: Option<ImageAssignment>,
-    /// The images of the containers beside the main one, by the containers' names.
+    /// Images of all containers except the main one, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub companion_images: BTreeMap<String, ImageAssignment>,
-    /// Whether it may be restarted elsewhere: then it runs under a lease.
+    /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a lease.
     pub on_node_loss: NodeLossPolicy,
-    /// Restarts counted before, so that back-off survives a move.
+    /// Restart count so far, so that the restart back-off survives a migration.
     pub restarts: u32,
-    /// What its container is made from instead of the image, until it has run.
+    /// The checkpoint to restore the container from instead of starting the image. Cleared once the task has
+    /// run.
     pub restore: Option<CheckpointName>,
-    /// All volumes of its slot, also those that its template doesn't use: they move with it.
+    /// All volumes of the task's slot. Those that the template does not mount also migrate with the task.
     pub volumes: Vec<VolumeAssignment>,
-    /// Whether it has ended for good: it is never started again at this epoch, whatever is left of it here.
+    /// Whether the task has terminated permanently. It is never restarted at this epoch, whatever remains of
+    /// it on the node.
     pub ended: bool,
-    /// Whether a user wants its container frozen. This holds only for the run that `restarts` counts.
+    /// Whether a user has paused the task. Applies only to the container run that `restarts` identifies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// Who reaches it, and whom it reaches.
     pub network: NetworkPolicy,
 }
 
 /// A volume that belongs to a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeAssignment {
-    /// Its name in the template.
+    /// The volume's name in the template.
     pub name: String,
-    /// Where it is on the node's disk.
+    /// The volume's directory on the node.
     pub dir: VolumeDir,
-    /// The size that its file system should have.
+    /// The desired size of the volume's file system.
     pub size_bytes: u64,
-    /// Whether the node must have it already. If the node can't find it, its contents are lost, and nothing is made in
-    /// its place.
+    /// Whether the volume must already exist on the node. If it is missing, its data is lost, and the node
+    /// does not create an empty replacement.
     pub used: bool,
 }
 
-/// What a node does with a volume on its disk.
+/// What a node must do with a volume on its disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeDuty {
-    /// Removes it. Nothing else ever lets a node remove a volume.
+    /// Delete the volume. A node never deletes a volume for any other reason.
     Discard,
-    /// Sends its changes to the node that keeps the second copy.
+    /// Send the volume's changes to the node that stores its replica.
     Send {
-        /// That node.
+        /// The replica's node.
         node: NodeName,
-        /// Where its agent serves.
+        /// Peer address of the replica's node.
         to: SocketAddr,
-        /// The copy's directory there.
+        /// The replica's directory on its node.
         copy: VolumeDir,
-        /// How long after one state the next is sent, in milliseconds.
+        /// Interval between snapshots, in milliseconds.
         every_ms: u64,
-        /// Volumes with the same value are one consistency group, and are sent as one snapshot.
+        /// The consistency group. Volumes of one group are sent as one snapshot.
         group: VolumeDir,
-        /// As in [`crate::volume::Volume`].
+        /// The volume's generation; see [`crate::volume::Volume`].
         generation: u64,
-        /// Whether no task can write to the volume until `generation` rises. One more snapshot is then enough.
+        /// Whether no task can write to the volume until `generation` is incremented. One more snapshot is
+        /// then enough.
         idle: bool,
     },
-    /// Keeps a second copy, and takes its changes.
+    /// Store a replica of the volume, and accept its changes.
     Keep {
-        /// The node that has the volume.
+        /// The node that has the primary volume.
         from: NodeName,
-        /// How large the volume may be.
+        /// Maximum size of the volume.
         size_bytes: u64,
     },
 }
@@ -122,152 +121,136 @@ pub enum VolumeDuty {
 /// What a node reports about the replica of one volume. The reports for a consistency group are sent together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyReport {
-    /// The copy.
+    /// The replica's directory.
     pub dir: VolumeDir,
-    /// How the last attempt to update the replica ended.
     pub outcome: ReplicationOutcome,
 }
 
-/// How an attempt to update a replica ended.
+/// The result of an attempt to update a volume replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationOutcome {
     /// The replica's node has committed a snapshot.
     Stored {
-        /// As in [`crate::volume::VolumeCopy`].
+        /// When the snapshot was taken, in Unix milliseconds; see [`crate::volume::VolumeCopy`].
         at_ms: u64,
-        /// The volume's generation, if the volume was idle when the snapshot began.
+        /// The volume's generation, if the volume was idle when the snapshot started.
         idle_generation: Option<u64>,
     },
-    /// The volume's node can't deliver a snapshot.
+    /// The volume's node failed to send a snapshot.
     Failed {
-        /// The error message.
         reason: String,
     },
 }
 
-/// One side's part in a migration.
+/// The source's or the target's part in a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationAssignment {
-    /// The migration.
     pub migration: MigrationId,
-    /// Which side this node is.
+    /// Whether this node is the source or the target.
     pub side: Side,
-    /// What the log says.
+    /// The migration's phase, as recorded in the Raft log.
     pub phase: MigrationPhase,
-    /// As it is to run on the target: at the source's epoch plus one.
+    /// The task as it will run on the target, at the source's epoch plus one.
     pub task: TaskAssignment,
-    /// The other side.
+    /// The node on the other side of the migration.
     pub peer: NodeName,
-    /// Where the other side's agent serves.
+    /// Address of the agent on the other side of the migration.
     pub peer_address: SocketAddr,
-    /// How it is done.
     pub terms: Terms,
     /// When the source may freeze the task.
     pub freeze: Freeze,
-    /// Whether the other side is given up for lost.
+    /// Whether the other side's node has been declared lost.
     pub peer_lost: bool,
-    /// By when the next decision must have been made, in Unix ms by the
-    /// leader's clock; then the log ends the move, or has it forced.
+    /// When the leader aborts or forces the migration, in Unix milliseconds on the leader's clock.
     pub deadline_ms: Option<u64>,
 }
 
 /// Another node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerNode {
-    /// Where its agent serves other agents.
+    /// The address at which the node's agent serves other agents.
     pub peer_address: SocketAddr,
-    /// Where tunnelled frames for it go.
+    /// The node's VXLAN tunnel endpoint.
     pub underlay_ip: Ipv4Addr,
-    /// Its own address in the cluster's range.
+    /// The node's own IP in the cluster CIDR.
     pub overlay_ip: Ipv4Addr,
 }
 
-/// An image and who has it.
+/// An image, and the nodes that it can be fetched from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageAssignment {
-    /// What the cluster calls it.
+    /// The image's name in the cluster.
     pub reference: String,
-    /// `sha256:<hex>` of its manifest.
+    /// `sha256:<hex>` of the image's manifest.
     pub digest: String,
-    /// Peer addresses of nodes that have it.
+    /// Peer addresses of the nodes that have the image.
     pub holders: Vec<SocketAddr>,
-    /// Nothing needs it any more: the node drops it.
+    /// The image is no longer needed, so the node deletes it.
     pub surplus: bool,
 }
 
-/// A checkpoint that a node takes or keeps.
+/// A checkpoint that a node must take or store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointAssignment {
-    /// The checkpoint.
     pub checkpoint: CheckpointName,
-    /// What it is of.
     pub subject: Subject,
-    /// Take it, or keep its file.
     pub duty: Duty,
-    /// Peer addresses of nodes that have its file.
+    /// Peer addresses of the nodes that have the checkpoint file.
     pub holders: Vec<SocketAddr>,
-    /// The nodes that may have its file.
+    /// The nodes that are allowed to fetch the checkpoint file.
     pub readers: BTreeSet<NodeName>,
 }
 
-/// What a node does for a checkpoint.
+/// What a node must do for a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Duty {
-    /// Takes it of the task that runs here.
+    /// Take the checkpoint of a task that runs on this node.
     Take {
         /// The task's epoch.
         epoch: Epoch,
-        /// Whether the task goes on after it. If not it is left frozen.
+        /// Whether the task keeps running after the checkpoint. If false, it stays frozen.
         leave_running: bool,
-        /// How its memory is copied beforehand.
+        /// Parameters for the pre-copy of the task's memory.
         terms: Terms,
-        /// By when, in Unix milliseconds by the leader's clock.
+        /// Deadline for taking the checkpoint, in Unix milliseconds on the leader's clock.
         deadline_ms: u64,
     },
-    /// Keeps its file; fetches it if it isn't here.
+    /// Store the checkpoint file, and fetch it if it is missing.
     Keep {
-        /// The file.
         file: CheckpointFile,
     },
 }
 
-/// The changes from one assignment to the next.
+/// The changes from one assignment to the next. In each map, a `None` value means that the entry was removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentDiff {
-    /// The generation it applies to.
+    /// The generation that the diff applies to.
     pub base: u64,
-    /// The generation it makes.
+    /// The generation of the resulting assignment.
     pub generation: u64,
-    /// The position of the assignment that it makes.
+    /// The log position of the resulting assignment.
     pub position: Option<LogPosition>,
-    /// `None`: removed.
     pub tasks: BTreeMap<TaskId, Option<TaskAssignment>>,
-    /// `None`: removed.
     pub migrations: BTreeMap<MigrationId, Option<MigrationAssignment>>,
-    /// `None`: removed.
     pub routes: BTreeMap<Ipv4Addr, Option<Ipv4Addr>>,
-    /// `None`: removed.
     pub peers: BTreeMap<NodeName, Option<PeerNode>>,
-    /// `None`: removed.
     pub images: BTreeMap<String, Option<ImageAssignment>>,
-    /// `None`: removed.
     pub checkpoints: BTreeMap<CheckpointName, Option<CheckpointAssignment>>,
-    /// `None`: removed.
     pub volumes: BTreeMap<VolumeDir, Option<VolumeDuty>>,
 }
 
-/// A diff that doesn't apply to the assignment at hand.
+/// An assignment diff is based on a different generation than the current assignment.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the diff applies to generation {base}, but this is generation {generation}")]
+#[error("assignment diff is based on generation {base}, but the current generation is {generation}")]
 pub struct WrongBase {
-    /// What the diff applies to.
+    /// The generation that the diff applies to.
     pub base: u64,
-    /// What there is.
+    /// The generation of the current assignment.
     pub generation: u64,
 }
 
 impl Assignment {
-    /// The changes that make `next` of `self`.
+    /// Returns the diff that turns `self` into `next`.
     pub fn diff(&self, next: &Assignment) -> AssignmentDiff {
         AssignmentDiff {
             base: self.generation,
@@ -283,10 +266,10 @@ impl Assignment {
         }
     }
 
-    /// Makes the next assignment of this one.
+    /// Applies a diff to this assignment.
     ///
     /// # Errors
-    /// The diff belongs to another generation; nothing has changed then.
+    /// Fails, leaving the assignment unchanged, if the diff is based on another generation.
     pub fn apply(&mut self, diff: AssignmentDiff) -> Result<(), WrongBase> {
         if diff.base != self.generation {
             return Err(WrongBase { base: diff.base, generation: self.generation });
@@ -305,7 +288,7 @@ impl Assignment {
 }
 
 impl AssignmentDiff {
-    /// Whether it changes nothing.
+    /// Whether the diff adds, changes and removes no entries.
     pub fn is_empty(&self) -> bool {
         let AssignmentDiff { base, generation, position, .. } = *self;
         *self == AssignmentDiff { base, generation, position, ..AssignmentDiff::default() }
@@ -330,42 +313,40 @@ fn apply_map<K: Ord, V>(map: &mut BTreeMap<K, V>, diff: BTreeMap<K, Option<V>>) 
     }
 }
 
-/// What a node says of one of its tasks.
+/// A node's status report for one of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskReport {
-    /// The task.
     pub task: TaskId,
-    /// The epoch it is about; reports about others are ignored.
+    /// The epoch that the report applies to. Reports for any but the task's current epoch are ignored.
     pub epoch: Epoch,
-    /// Where it stands.
     pub phase: TaskPhase,
-    /// Why it isn't running or can't serve, for a person.
+    /// Human-readable reason why the task is not running or not ready.
     pub message: String,
-    /// Restarts on this placement.
+    /// Number of restarts since the task was placed.
     pub restarts: u32,
-    /// How its container last ended.
+    /// How the task's container last exited.
     pub last_exit: Option<Exit>,
-    /// Since when, in Unix milliseconds.
+    /// When the task entered its phase, in Unix milliseconds.
     pub since_ms: u64,
-    /// Whether it runs and can't serve. Not written if it can, as before anybody asked it.
+    /// Whether the task is running but not ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unready: bool,
-    /// Each container, if the task has several.
+    /// Per-container status, for multi-container tasks only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerStatus>,
-    /// Whether it is frozen because a user wants that.
+    /// Whether the task is frozen because a user paused it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// What a move or a checkpoint does to the task at the moment.
+    /// How a migration or a checkpoint currently affects the task.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub motion: Motion,
-    /// When the task is started again, in Unix milliseconds. Zero: it doesn't wait for that.
+    /// When the task will be restarted, in Unix milliseconds. Zero if no restart is pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub retry_ms: u64,
 }
 
 impl TaskReport {
-    /// A report of a phase, with nothing else to say.
+    /// Creates a task report with only a phase; all other fields have their defaults.
     pub fn new(task: TaskId, epoch: Epoch, phase: TaskPhase, since_ms: u64) -> TaskReport {
         TaskReport {
             task,
@@ -384,62 +365,57 @@ impl TaskReport {
     }
 }
 
-/// What one side says of its part in a migration.
+/// The source's or the target's report on its progress in a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReport {
-    /// The migration.
     pub migration: MigrationId,
-    /// Who says so.
+    /// The side that sent the report.
     pub side: Side,
-    /// What was reached.
     pub milestone: Milestone,
-    /// What this side measured so far.
+    /// The statistics that the reporting side has collected so far.
     pub figures: Figures,
 }
 
-/// What a node says of an image.
+/// A node's report that it has stored or removed an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageReport {
-    /// The name that workloads use.
+    /// The name by which workloads refer to the image.
     pub reference: String,
-    /// `sha256:<hex>` of its manifest.
+    /// `sha256:<hex>` of the image's manifest.
     pub digest: String,
-    /// Bytes of all its blobs.
+    /// Total size of the image's blobs.
     pub size_bytes: u64,
-    /// Whether the node no longer has it.
+    /// Whether the node no longer has the image.
     pub removed: bool,
 }
 
-/// What a node says of a checkpoint.
+/// A node's report about a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointReport {
-    /// The checkpoint.
     pub checkpoint: CheckpointName,
-    /// What there is to say.
     pub news: CheckpointNews,
 }
 
-/// What a node may say of a checkpoint.
+/// A change in a checkpoint's state on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckpointNews {
-    /// It was taken, and its file is on this node's disk. A task that doesn't go on is frozen until the log has it.
+    /// The checkpoint was taken, and its file is on this node's disk. A task that is to stop stays frozen
+    /// until the log records this.
     Taken {
-        /// The file.
         file: CheckpointFile,
-        /// What was measured.
         figures: CheckpointFigures,
     },
-    /// It can't be taken. The task runs on.
+    /// Taking the checkpoint failed. The task keeps running.
     Failed {
-        /// Why, for a person.
+        /// The error message.
         failure: String,
     },
-    /// The file with this digest is on this node's disk.
+    /// The checkpoint file with this digest is on this node's disk.
     Held {
-        /// As in [`CheckpointFile`].
+        /// The file's digest, as in [`CheckpointFile`].
         digest: String,
     },
-    /// The file isn't here any more.
+    /// The checkpoint file is no longer on this node.
     Dropped,
 }
 

@@ -1,4 +1,4 @@
-//! The load balancer's settings, and what the cluster remembers of a task's migrations.
+//! The load balancer's settings, and the migration history that it keeps for each task.
 
 use chrono::{TimeZone, Timelike, Utc};
 use chrono_tz::Tz;
@@ -7,14 +7,15 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-/// How the cluster balances load. There is one set, in the log.
+/// Cluster-wide load balancer settings, stored in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalancerSettings {
-    /// Whether tasks migrate by themselves.
     pub mode: BalancerMode,
-    /// Each step up halves the price of a migration. See [`BalancerSettings::EAGERNESS`].
+    /// How aggressively the balancer migrates. Each step up halves the cost assigned to a migration. See
+    /// [`BalancerSettings::EAGERNESS`].
     pub eagerness: u32,
-    /// When only memory shortage, broken rules and pending tasks cause migrations.
+    /// A daily period in which only memory shortage, violated placement rules and pending tasks trigger
+    /// migrations.
     pub quiet_hours: Option<QuietHours>,
 }
 
@@ -31,16 +32,16 @@ impl Default for BalancerSettings {
     }
 }
 
-/// Whether tasks migrate by themselves.
+/// Whether the balancer migrates tasks automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BalancerMode {
-    /// They do, to relieve contention and to keep placement rules true.
+    /// Migrate tasks to relieve contention and to satisfy placement rules.
     Auto,
-    /// They don't. Events say which migrations would help.
+    /// Only suggest migrations, in events.
     Suggest,
-    /// They don't.
+    /// Neither start nor suggest migrations.
     Off,
-    /// As `Auto`, and tasks gather on as few nodes as carry them without contention.
+    /// Like `Auto`, and also pack tasks onto as few nodes as can run them without contention.
     Consolidate,
 }
 
@@ -62,7 +63,7 @@ impl fmt::Display for BalancerMode {
 pub struct QuietHours {
     from_minute: u32,
     to_minute: u32,
-    /// A name, so that a scheduler with another time zone database can still read the log.
+    /// Stored by name, so that a scheduler with a different time zone database can still read the log.
     time_zone: String,
 }
 
@@ -90,9 +91,9 @@ impl FromStr for QuietHours {
         let period = period.split_once('-').and_then(|(from, to)| Some((minute(from)?, minute(to)?)));
         let (from_minute, to_minute) = period
             .filter(|(from, to)| from != to)
-            .ok_or("write two different times of day as HH:MM, such as 09:00-17:00")?;
+            .ok_or("expected two different times of day as HH:MM-HH:MM, such as 09:00-17:00")?;
         Tz::from_str(time_zone)
-            .map_err(|_| format!("{time_zone:?} is not a time zone like Europe/Berlin"))?;
+            .map_err(|_| format!("unknown time zone {time_zone:?}: use a name such as Europe/Berlin"))?;
         Ok(QuietHours { from_minute, to_minute, time_zone: time_zone.into() })
     }
 }
@@ -104,30 +105,31 @@ impl fmt::Display for QuietHours {
     }
 }
 
-/// What a task's past migrations say about the price of its next one.
+/// A summary of a task's past migrations, from which the balancer computes the cost of the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationRecord {
     /// [`MigrationRecord::recent`] as of `at_ms`, in thousandths.
     recent_millis: u64,
     /// When the last migration was requested or aborted, in Unix milliseconds.
     at_ms: u64,
-    /// The freeze time of the last successful migration. Zero: there was none.
+    /// The freeze time of the last successful migration, or zero if there was none.
     pub freeze_ms: u64,
     /// How many migrations were aborted since the last successful one.
     failures: u32,
 }
 
 const HOUR_MS: u64 = 3_600_000;
-/// How long the balancer leaves a task alone after one failure. Each further failure makes it four times as long.
+/// The balancer's back-off after a task's first failed migration. Each further failure quadruples it.
 const FIRST_RETRY_MS: u64 = 120_000;
-/// The pause between the attempts of a migration that would spare a task its preemption, and how many attempts it gets.
+/// Retry delay and attempt limit for a migration that would save a task from preemption.
 const URGENT_RETRY_MS: u64 = 20_000;
 const URGENT_ATTEMPTS: u32 = 3;
-/// A node's claim of a longer freeze would pin the task for ever.
+/// Cap on a reported freeze time. Without it, one bogus report would pin the task to its node forever.
 const FREEZE_MAX_MS: u64 = 30_000;
 
 impl MigrationRecord {
-    /// How many migrations the task has had lately. Each counts half after an hour. Integers, because all replicas compute it.
+    /// The task's recent migration count, which decays with a half-life of one hour. Computed with integers,
+    /// so that all schedulers get the same result.
     pub fn recent(&self, now_ms: u64) -> f32 {
         self.recent_millis(now_ms) as f32 / 1000.0
     }
@@ -138,31 +140,33 @@ impl MigrationRecord {
         halved - halved * (age_ms % HOUR_MS) / (2 * HOUR_MS)
     }
 
-    /// How much longer the balancer leaves the task alone because migrations have failed, in milliseconds.
+    /// Remaining back-off after failed migrations, in milliseconds. The balancer skips the task until it
+    /// expires.
     pub fn backoff_ms(&self, now_ms: u64) -> u64 {
         let Some(repeats) = self.failures.checked_sub(1) else { return 0 };
         let pause_ms = (FIRST_RETRY_MS << (2 * repeats.min(5))).min(24 * HOUR_MS);
         self.at_ms.saturating_add(pause_ms).saturating_sub(now_ms)
     }
 
-    /// From when a migration may be tried whose only alternative is preemption, in Unix milliseconds. `None`: too many have failed.
+    /// The earliest time, in Unix milliseconds, to try a migration whose only alternative is preemption.
+    /// `None` if too many attempts have failed.
     pub fn urgent_retry_ms(&self) -> Option<u64> {
         let at_ms = if self.failures == 0 { 0 } else { self.at_ms.saturating_add(URGENT_RETRY_MS) };
         (self.failures < URGENT_ATTEMPTS).then_some(at_ms)
     }
 
-    /// Notes that a migration was requested.
+    /// Records that a migration was requested.
     pub fn note_request(&mut self, now_ms: u64) {
         (self.recent_millis, self.at_ms) = ((self.recent_millis(now_ms) + 1000).min(16_000), now_ms);
     }
 
-    /// Notes that a migration was aborted.
+    /// Records that a migration was aborted.
     pub fn note_failure(&mut self, now_ms: u64) {
         (self.recent_millis, self.at_ms) = (self.recent_millis(now_ms), now_ms);
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// Notes that a migration has succeeded.
+    /// Records that a migration succeeded.
     pub fn note_success(&mut self, freeze_ms: u64) {
         (self.freeze_ms, self.failures) = (freeze_ms.min(FREEZE_MAX_MS), 0);
     }

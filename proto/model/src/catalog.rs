@@ -1,4 +1,4 @@
-//! What every node knows of all workloads: what they are called, who of their tasks is ready, and which ports lead to them.
+//! The service catalog that every node has: the names, ready tasks and ports of all workloads.
 
 use crate::ids::WorkloadName;
 use crate::spec::{Port, SessionAffinity};
@@ -6,72 +6,72 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// All workloads and nodes, as far as they concern the network.
+/// The network view of all workloads and nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
-    /// By name.
     pub services: BTreeMap<WorkloadName, Service>,
-    /// By underlay address.
+    /// Nodes by underlay IP.
     pub nodes: BTreeMap<Ipv4Addr, Node>,
-    /// The last log entry that it takes into account.
+    /// Index of the last log entry that the catalog reflects.
     pub index: u64,
 }
 
-/// A node, as others see it.
+/// The network view of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its address in the cluster's range.
+    /// The node's overlay IP, in the cluster CIDR.
     pub ip: Ipv4Addr,
-    /// The key by which to encrypt what is sent to its tasks. Empty: none.
+    /// The node's WireGuard public key. If empty, traffic to its tasks is not encrypted.
     pub public_key: String,
-    /// The largest packet that it takes from another node's task, in bytes. Zero: it doesn't say.
+    /// The largest packet that the node accepts from a task on another node, in bytes. Zero if not reported.
     pub mtu: u32,
 }
 
-/// A workload, as others see it.
+/// The network view of a workload.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// Stands for all tasks that are ready.
+    /// The service IP, which load-balances over the ready tasks.
     pub address: Option<Ipv4Addr>,
-    /// By slot.
+    /// The workload's tasks, by slot.
     pub tasks: BTreeMap<u32, Member>,
-    /// What its containers listen on.
+    /// The ports that the workload's containers listen on.
     pub ports: Vec<Port>,
-    /// How a client's connections are shared out.
+    /// How a client's connections are distributed over the tasks.
     pub session_affinity: SessionAffinity,
 }
 
-/// A task of a service.
+/// One task behind a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its address.
     pub ip: Ipv4Addr,
-    /// Whether it gets new connections: it is ready, or stands in for lack of a ready task, and isn't about to end.
+    /// Whether the task gets new connections: it is not terminating, and is either ready or a fallback while
+    /// no task is ready.
     pub ready: bool,
-    /// Whether its container is gone, and no other one runs yet. Who was connected to it waits for nobody.
+    /// Whether the task's container is gone and no replacement is running yet. Existing connections to it are
+    /// dead.
     pub gone: bool,
 }
 
 impl Service {
-    /// The addresses of the tasks that can serve.
+    /// The IPs of the tasks that accept new connections.
     pub fn ready(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.tasks.values().filter(|task| task.ready).map(|task| task.ip)
     }
 }
 
-/// What is new in a catalog.
+/// An update to the catalog.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CatalogChange {
-    /// Whether this is everything there is: what was known before is forgotten.
+    /// Whether this is the full catalog, which replaces all previous state.
     pub is_whole: bool,
-    /// Services that are new or have changed. `None`: removed.
+    /// Services that were added or changed. A `None` value means that the service was removed.
     pub services: BTreeMap<WorkloadName, Option<Service>>,
-    /// All nodes, if one of them is new or has changed.
+    /// All nodes. Set only if a node was added or has changed.
     pub nodes: Option<BTreeMap<Ipv4Addr, Node>>,
 }
 
 impl Catalog {
-    /// Takes in what is new, as of an index of the log.
+    /// Applies a catalog update that reflects the log up to `index`.
     pub fn apply(&mut self, change: CatalogChange, index: u64) {
         self.index = index;
         if change.is_whole {

@@ -1,12 +1,13 @@
-//! Checkpoints: a task as it was at one moment, kept in a file that a container can be made from again.
+//! Checkpoints: a task's state at one point in time, stored in a file from which the task can be restored.
 //!
 //! ```text
 //! Taking -> Ready
 //!    '----> Failed
 //! ```
 //!
-//! The node that runs the task takes it; afterwards it is kept on several nodes. One may be incremental: its file has
-//! only what the file of its base has not. A base is kept as long as another builds on it, also after it was deleted.
+//! The node that runs the task takes the checkpoint, which is then stored on several nodes. An incremental
+//! checkpoint contains only the data that its base lacks. A base is retained, even after deletion, as long as
+//! another checkpoint depends on it.
 
 use crate::ids::{CheckpointName, Epoch, NodeName, TaskId};
 use crate::migration::Terms;
@@ -17,113 +18,110 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-/// How many files there may be of one checkpoint: its own and those that it builds on.
+/// Maximum length of a chain of incremental checkpoints, including the full checkpoint at its root.
 pub const CHAIN_MAX: usize = 64;
 
-/// A task as it was at one moment.
+/// A task's state at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// Unique in the cluster.
     pub name: CheckpointName,
-    /// What it is, and what can be made of it without a cluster's help: travels with the file.
+    /// Describes the checkpointed task. Also stored in the file, so that the file can be restored without
+    /// this cluster.
     pub subject: Subject,
-    /// Where it stands.
     pub phase: CheckpointPhase,
-    /// Why it failed.
+    /// Why taking the checkpoint failed.
     pub failure: Option<String>,
-    /// Why it was begun: `user`, `policy`, `import`.
+    /// What triggered the checkpoint.
     pub reason: Origin,
-    /// The node that takes it, or has first had it.
+    /// The node that takes the checkpoint, or that first stored it.
     pub node: NodeName,
-    /// The task's epoch there.
+    /// The task's epoch on `node`.
     pub epoch: Epoch,
-    /// Whether the task goes on after it. If not it is stopped, and stays so until it is restored.
+    /// Whether the task keeps running after the checkpoint. If false, it stays stopped until it is restored.
     pub leave_running: bool,
-    /// How its memory is copied beforehand.
+    /// Parameters for the pre-copy of the task's memory.
     pub terms: Terms,
-    /// By when it must have been taken, in Unix milliseconds.
+    /// Deadline for taking the checkpoint, in Unix milliseconds.
     pub deadline_ms: u64,
-    /// When it was asked for, in Unix milliseconds.
+    /// When the checkpoint was requested, in Unix milliseconds.
     pub created_ms: u64,
-    /// The file, once there is one.
+    /// The checkpoint file, once it is complete.
     pub file: Option<CheckpointFile>,
-    /// What was measured while it was taken.
     pub figures: CheckpointFigures,
-    /// What a node must be able to do to restore it; `None`: what the one can that took it.
+    /// The capabilities that a node needs to restore the checkpoint. `None` means those of the node that took
+    /// it.
     pub needs: Option<Box<Capabilities>>,
-    /// The nodes that have the file.
+    /// The nodes that store the checkpoint file.
     pub holders: BTreeSet<NodeName>,
-    /// Nobody wants it any more, but others build on it.
+    /// The checkpoint was deleted, but is retained because incremental checkpoints depend on it.
     pub deleted: bool,
 }
 
-/// Of what a checkpoint is.
+/// Describes the task that a checkpoint was taken of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
-    /// The task.
     pub task: TaskId,
     /// The workload's labels.
     pub labels: Labels,
-    /// What the workload asked for; its template is what the task runs.
+    /// The workload's spec, with the template that the task was running.
     pub spec: WorkloadSpec,
     /// The template's revision.
     pub revision: u64,
-    /// The task's address.
     pub ip: Ipv4Addr,
-    /// The image's content, `sha256:<hex>`, if the cluster knew it.
+    /// The image's digest, `sha256:<hex>`, if the cluster knew it.
     pub image_digest: Option<String>,
-    /// The checkpoint that its file builds on.
+    /// The base checkpoint, if this checkpoint is incremental.
     pub base: Option<CheckpointName>,
 }
 
-/// Where a checkpoint stands.
+/// The lifecycle phase of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CheckpointPhase {
-    /// A node is at it.
+    /// A node is taking the checkpoint.
     Taking,
-    /// It can be restored.
+    /// The checkpoint can be restored.
     Ready,
-    /// There is no file.
+    /// Taking the checkpoint failed, so there is no file.
     Failed,
 }
 
-/// Who asked for a checkpoint.
+/// What triggered a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Origin {
-    /// A user.
+    /// A user requested the checkpoint.
     User,
-    /// The workload's policy.
+    /// The workload's periodic checkpoint policy triggered it.
     Policy,
-    /// It came as a file.
+    /// The checkpoint was imported from a file.
     Import,
 }
 
-/// A checkpoint's file.
+/// Metadata of a checkpoint file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointFile {
-    /// `sha256:<hex>` of all of it.
+    /// `sha256:<hex>` of the whole file.
     pub digest: String,
-    /// How long it is.
     pub size_bytes: u64,
-    /// When the task was frozen for it, in Unix milliseconds: the moment that it shows.
+    /// When the task was frozen for the checkpoint, in Unix milliseconds.
     pub at_ms: u64,
 }
 
-/// What was measured while a checkpoint was taken.
+/// Statistics collected while a checkpoint was taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointFigures {
-    /// How much memory the task had.
+    /// Size of the task's memory.
     pub memory_bytes: u64,
-    /// How much content, memory and files, before what the base has was left out and the rest was compressed.
+    /// Size of memory and files before deduplication against the base and compression.
     pub content_bytes: u64,
     /// How long the task was frozen.
     pub freeze_us: u64,
-    /// How long it took.
+    /// Total time to take the checkpoint.
     pub took_us: u64,
 }
 
 impl Checkpoint {
-    /// Whether a task can be made of it.
+    /// Whether the checkpoint can be restored.
     pub fn is_ready(&self) -> bool {
         self.phase == CheckpointPhase::Ready && !self.deleted
     }

@@ -1,12 +1,13 @@
-//! The identity of a cluster, and positions in its log.
+//! The identity of a cluster, and positions in its Raft log.
 //!
-//! Every assignment carries the position of the log that it was computed from. An agent persists the latest one and shows it in
-//! every handshake, so that it never obeys another cluster, or a log that was restored from an old copy.
+//! Every assignment carries the log position that it was computed from. An agent persists the latest one and
+//! presents it in every handshake, so that it never obeys another cluster, or a log that was restored from an
+//! old backup.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Tells clusters apart. Chosen when a cluster is bootstrapped, and never changed.
+/// Uniquely identifies a cluster. Chosen at bootstrap, and never changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u64);
@@ -17,15 +18,14 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// One entry in the log of one cluster.
+/// Identifies one entry in the Raft log of one cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPosition {
-    /// The cluster whose log this is.
     pub cluster: ClusterId,
-    /// Starts at 1, and rises whenever an operator accepts a log that has lost entries.
+    /// Starts at 1, and is incremented whenever an operator accepts a log that has lost entries.
     pub generation: u64,
-    /// A random number for the leader and term that wrote the entry. Term and index aren't enough: a log that was restored from
-    /// a copy uses both again, for other entries.
+    /// A random number that identifies the leader and term that wrote the entry. Term and index are not
+    /// enough, because a log that was restored from a backup reuses both for different entries.
     pub leadership: u64,
     /// The entry's Raft index.
     pub index: u64,
@@ -34,8 +34,8 @@ pub struct LogPosition {
 /// Why an agent must not obey a scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LogMismatch {
-    /// They belong to different clusters.
-    #[error("the node belongs to cluster {node}, and the scheduler to cluster {scheduler}")]
+    /// The node and the scheduler belong to different clusters.
+    #[error("the node belongs to cluster {node}, but the scheduler belongs to cluster {scheduler}")]
     OtherCluster {
         /// The node's cluster.
         node: ClusterId,
@@ -43,7 +43,7 @@ pub enum LogMismatch {
         scheduler: ClusterId,
     },
     /// The scheduler has no log at all.
-    #[error("the node belongs to cluster {node}, and the scheduler's data directory is empty")]
+    #[error("the node belongs to cluster {node}, but the scheduler's data directory is empty")]
     EmptyScheduler {
         /// The node's cluster.
         node: ClusterId,
@@ -53,17 +53,17 @@ pub enum LogMismatch {
         "the node has seen entry {} of generation {}, which the scheduler's log lacks", .seen.index, .seen.generation
     )]
     Behind {
-        /// The node's position.
+        /// The latest log position that the node has seen.
         seen: LogPosition,
     },
 }
 
 impl LogPosition {
-    /// Checks what two positions alone can tell: that this one is of the same cluster as `seen`, and not earlier. Only a scheduler
-    /// can check that its log really contains `seen`.
+    /// Checks that this position is in the same cluster as `seen`, and not before it. Only a scheduler can
+    /// check that its log really contains `seen`.
     ///
     /// # Errors
-    /// An agent that has seen `seen` must not obey a scheduler that is at this position.
+    /// Fails if an agent that has seen `seen` must not obey a scheduler at this position.
     pub fn check_follows(&self, seen: &LogPosition) -> Result<(), LogMismatch> {
         if self.cluster != seen.cluster {
             return Err(LogMismatch::OtherCluster { node: seen.cluster, scheduler: self.cluster });
@@ -71,7 +71,7 @@ impl LogPosition {
         if self.rank() < seen.rank() { Err(LogMismatch::Behind { seen: *seen }) } else { Ok(()) }
     }
 
-    /// The latest of some positions in one cluster's log.
+    /// The latest of the given positions, which must all belong to one cluster.
     pub fn latest(positions: impl IntoIterator<Item = Option<LogPosition>>) -> Option<LogPosition> {
         positions.into_iter().flatten().max_by_key(LogPosition::rank)
     }

@@ -1,22 +1,22 @@
-//! What a program may have come to rely on of a processor, and whether another processor has it too.
+//! CPU feature compatibility between the source and the target of a migration.
 //!
-//! A program looks once, when it starts, and from then on uses what it found; a task can only move to a node whose
-//! processor has all of it. Only what instructions and registers a program can use counts: flags that tell of speed,
-//! of the kernel's own features or of mended defects differ between machines that are equally good.
+//! A process detects CPU features once, at startup, and relies on them afterwards, so a task can only migrate
+//! to a node whose CPU has them all. Only instructions and registers that user space can use are compared.
+//! Flags for performance, kernel features or bug mitigations differ between compatible machines.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What a node's processor has. Without flags: unknown, which is taken to be enough.
+/// The features of a node's CPU. If there are no flags, the CPU is unknown and assumed to be compatible.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuFeatures {
-    /// As `/proc/cpuinfo` calls them.
+    /// CPU flags, as named in `/proc/cpuinfo`.
     pub flags: BTreeSet<String>,
-    /// The size of the area that registers are saved in, in bytes; 0 if unknown.
+    /// Size of the XSAVE area in bytes, or 0 if unknown.
     pub xsave_bytes: u32,
 }
 
-/// Flags of x86 that stand for instructions or registers a program can use, apart from whole families.
+/// The x86 flags for instructions or registers that user space can use, other than those in `FAMILIES`.
 const INSTRUCTIONS: &[&str] = &[
     "fpu",
     "tsc",
@@ -98,11 +98,12 @@ const INSTRUCTIONS: &[&str] = &[
     "sha512",
     "rao_int",
 ];
-/// Families of them, by how their names begin.
+/// Name prefixes of x86 flag families that user space can use.
 const FAMILIES: &[&str] = &["avx", "amx"];
 
 impl CpuFeatures {
-    /// What a program that started here may use and wouldn't find there, in order. Empty: it can move.
+    /// The features that a process started on this CPU may use and that `target` lacks, sorted. Empty if the
+    /// process can migrate.
     #[must_use]
     pub fn missing_on(&self, target: &CpuFeatures) -> Vec<String> {
         if self.flags.is_empty() || target.flags.is_empty() {
@@ -110,14 +111,15 @@ impl CpuFeatures {
         }
         let gone = self.flags.difference(&target.flags).filter(|flag| self.counts(flag));
         let mut missing: Vec<String> = gone.cloned().collect();
-        // More room is harmless; with less the kernel can't load the registers.
+        // A larger XSAVE area is harmless; with a smaller one the kernel can't restore the registers.
         if self.xsave_bytes > target.xsave_bytes && target.xsave_bytes > 0 {
             missing.push(format!("{} bytes of saved registers", self.xsave_bytes));
         }
         missing
     }
 
-    /// Whether a program can tell the flag's absence. Elsewhere than on x86 every flag is an instruction set.
+    /// Whether user space can depend on a CPU flag. On architectures other than x86, every flag is an
+    /// instruction set.
     fn counts(&self, flag: &str) -> bool {
         let x86 = self.flags.contains("fpu");
         !x86 || INSTRUCTIONS.contains(&flag) || FAMILIES.iter().any(|family| flag.starts_with(family))

@@ -3,20 +3,14 @@
 use serde::{Deserialize, Deserializer, Serializer, de::Error};
 use std::time::Duration;
 
-/// Writes a duration as text.
-///
-/// # Errors
-/// Only the serializer's own.
+/// Serializes a duration as a string such as `1m 30s`.
 pub fn serialize<S: Serializer>(value: &Duration, to: S) -> Result<S::Ok, S::Error> {
     to.collect_str(&humantime::format_duration(*value))
 }
 
-/// Reads a duration from text.
-///
-/// # Errors
-/// The text isn't a duration.
+/// Deserializes a duration from a string such as `1m 30s`.
 pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
     humantime::parse_duration(&text)
-        .map_err(|_| Error::custom(format!("{text:?} is not a duration: write 250ms, 10s or 1m 30s")))
+        .map_err(|_| Error::custom(format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s")))
 }

@@ -1,34 +1,35 @@
-//! What happened, for people: kept in the replicated state, oldest dropped.
+//! Human-readable cluster events. They are kept in the replicated state, where the oldest are dropped first.
 
 use serde::{Deserialize, Serialize};
 
-/// One thing that happened.
+/// A record of something that happened to an object in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// The log index that caused it.
+    /// Index of the log entry that caused the event.
     pub index: u64,
-    /// Unix milliseconds on the leader's clock.
+    /// When the event occurred, in Unix milliseconds on the leader's clock.
     pub at_ms: u64,
-    /// Whether somebody should look.
     pub level: Level,
-    /// `task/redis-0`, `node/node-1`, `migration/m-3`, `workload/redis`.
+    /// The object that the event is about, such as `task/redis-0`, `node/node-1` or `migration/m-3`.
     pub object: String,
-    /// One CamelCase word, for machines.
+    /// Machine-readable reason, one CamelCase word.
     pub reason: String,
-    /// One sentence, for people.
+    /// Human-readable description, one sentence.
     pub message: String,
-    /// The user whose request caused the event, as the certificate names them. Empty: the cluster itself.
+    /// The user whose request caused the event, as named in their certificate. Empty if the cluster caused
+    /// it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
-    /// How often the same had happened before `at_ms`.
+    /// How often the same event occurred before `at_ms`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub repeats: u64,
-    /// When a repeated event happened first, in Unix milliseconds. Zero without repeats.
+    /// When a repeated event first occurred, in Unix milliseconds. Zero if it has not repeated.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub first_ms: u64,
 }
 
-/// Shortens a text to `max_bytes` by taking out its middle. A reason stands at the beginning, and a log's last lines at the end.
+/// Truncates a message to `max_bytes` by removing its middle. This keeps the reason at the start and any log
+/// tail at the end.
 pub fn shorten(text: &mut String, max_bytes: usize) {
     const GAP: &str = " [...] ";
     if text.len() > max_bytes {
@@ -39,11 +40,11 @@ pub fn shorten(text: &mut String, max_bytes: usize) {
     }
 }
 
-/// How much an event matters.
+/// The severity of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Level {
-    /// All is well.
+    /// Normal operation.
     Info,
-    /// Somebody should look.
+    /// May need an operator's attention.
     Warning,
 }

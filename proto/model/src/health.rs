@@ -1,53 +1,52 @@
-//! How a container is asked whether it works.
+//! Container health checks.
 //!
-//! A program can run and not work: it still starts, it has lost its database, or it hangs. So a container may have probes.
-//! `agent-core` decides what follows from their answers.
+//! A running process may still be unable to serve: it is starting up, has lost its database, or hangs. Probes
+//! detect this, and `agent-core` decides how to act on their results.
 
 use crate::duration;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What a manifest says of a container's health.
+/// A container's health check setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Health {
-    /// Nobody asks, also if the image has a HEALTHCHECK. The container is ready when it runs.
+    /// Disables health checks, including the image's HEALTHCHECK. The container is ready as soon as it runs.
     Off,
-    /// The container is ready when this succeeds.
+    /// The container is ready when this probe succeeds.
     Probe(Probe),
 }
 
-/// One question to a container, and how often it is asked.
+/// A periodic check of a container's health.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Probe {
-    /// What is asked.
     pub check: Check,
-    /// The time from one question to the next.
+    /// Interval between probe attempts.
     #[serde(with = "duration")]
     pub interval: Duration,
-    /// How long the answer may take.
+    /// Timeout of each probe attempt.
     #[serde(with = "duration")]
     pub timeout: Duration,
-    /// How many failures in a row count as an answer.
+    /// Number of consecutive failures after which the probe counts as failed.
     pub failure_threshold: u32,
-    /// How long failures don't count after a start, unless the probe has succeeded since.
+    /// How long after a container starts its probe failures are ignored. Ends early on the first success.
     #[serde(with = "duration")]
     pub start_period: Duration,
 }
 
 impl Probe {
-    /// The pause between two questions if the user doesn't choose one.
+    /// The default probe interval.
     pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
-    /// How long an answer may take if the user doesn't say it.
+    /// The default timeout of a probe attempt.
     pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
-    /// How many failures in a row count if the user doesn't say it.
+    /// The default number of consecutive failures after which a probe counts as failed.
     pub const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
-    /// How long a program may take to start if the user doesn't say it.
+    /// The default start period, during which probe failures are ignored.
     pub const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);
 
-    /// A probe with the default times.
+    /// Creates a probe with the default timing and failure threshold.
     pub fn new(check: Check) -> Probe {
         Probe {
             check,
@@ -59,48 +58,44 @@ impl Probe {
     }
 }
 
-/// What a container is asked. The node asks at the task's own address.
+/// The action that a probe performs. Network probes go from the node to the task's IP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Check {
-    /// A GET request, which must be answered with a status from 200 to 399.
+    /// An HTTP GET request, which succeeds on a status from 200 to 399.
     Http {
-        /// Where the program listens.
         port: u16,
-        /// Path and query; begins with a slash.
+        /// Request path and query string, starting with a slash.
         path: String,
-        /// Whether the connection is encrypted.
         scheme: Scheme,
-        /// Request headers. They replace the default ones of the same names, such as `Host`.
+        /// Request headers. These override default headers of the same name, such as `Host`.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         headers: BTreeMap<String, String>,
     },
-    /// A connection, which must be accepted.
+    /// A TCP connection attempt, which succeeds if the connection is accepted.
     Tcp {
-        /// Where the program listens.
         port: u16,
     },
-    /// A command in the container, which must end with exit code 0.
+    /// A command that runs in the container, and succeeds if it exits with code 0.
     Exec {
-        /// The program and its arguments.
+        /// The executable and its arguments.
         command: Vec<String>,
     },
-    /// The standard health service of gRPC (`grpc.health.v1`), which must answer `SERVING`.
+    /// A call to the standard gRPC health service (`grpc.health.v1`), which succeeds on `SERVING`.
     Grpc {
-        /// Where the program listens.
         port: u16,
-        /// The name of the service that is asked about. Empty: the server as a whole.
+        /// The service to check. Empty means the whole server.
         service: String,
     },
 }
 
-/// How an HTTP server is reached.
+/// The URL scheme of an HTTP probe.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scheme {
-    /// Without encryption.
+    /// Plain HTTP.
     #[default]
     Http,
-    /// With TLS. Any certificate will do: the question is whether the program works.
+    /// HTTP over TLS. The certificate is not verified, because the probe only checks health.
     Https,
 }

@@ -1,58 +1,51 @@
-//! Names and numbers that identify things, valid by construction.
+//! Identifier types, valid by construction.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Longest name of a workload or node, in bytes (RFC 1123 label).
+/// Maximum length of a workload or node name, in bytes (RFC 1123 label).
 pub const NAME_MAX: usize = 63;
 
-/// Why a text is not a valid id.
+/// Why a string is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
-    /// Not an RFC 1123 label.
+    /// The name is not an RFC 1123 label.
     #[error(
-        "{text:?} is not a valid name: use 1 to {NAME_MAX} of a-z, 0-9 and '-', beginning and ending with a letter or digit"
+        "{text:?} is not a valid name: must be 1 to {NAME_MAX} characters of a-z, 0-9 and '-', starting and ending with a letter or digit"
     )]
     Name {
-        /// What was given.
         text: String,
     },
-    /// Not `<workload>-<slot>`.
-    #[error("{text:?} is not a task id: expected <workload>-<slot>, for instance redis-0")]
+    /// The task id is not of the form `<workload>-<slot>`.
+    #[error("invalid task id {text:?}: expected <workload>-<slot>, such as redis-0")]
     Task {
-        /// What was given.
         text: String,
     },
-    /// Not `m-<number>`.
-    #[error("{text:?} is not a migration: expected m-<number>, for instance m-3")]
+    /// The migration id is not of the form `m-<number>`.
+    #[error("invalid migration id {text:?}: expected m-<number>, such as m-3")]
     Migration {
-        /// What was given.
         text: String,
     },
-    /// Not `g-<number>`.
-    #[error("{text:?} is not a group of migrations: expected g-<number>, for instance g-2")]
+    /// The migration group id is not of the form `g-<number>`.
+    #[error("invalid migration group id {text:?}: expected g-<number>, such as g-2")]
     Group {
-        /// What was given.
         text: String,
     },
-    /// Not `<task>@<epoch>`.
-    #[error("{text:?} is not an instance: expected <task>@<epoch>")]
+    /// The instance id is not of the form `<task>@<epoch>`.
+    #[error("invalid instance id {text:?}: expected <task>@<epoch>")]
     Instance {
-        /// What was given.
         text: String,
     },
-    /// Not `<task>/<name>`.
-    #[error("{text:?} is not a volume: expected <task>/<name>, for instance db-0/data")]
+    /// The volume name is not of the form `<task>/<name>`.
+    #[error("invalid volume name {text:?}: expected <task>/<name>, such as db-0/data")]
     Volume {
-        /// What was given.
         text: String,
     },
-    /// Not the name of a volume's directory.
-    #[error("{text:?} is not a volume's directory")]
+    /// The string is not a valid volume directory name.
+    #[error("invalid volume directory name {text:?}")]
     VolumeDir {
-        /// What was given.
         text: String,
     },
 }
@@ -75,7 +68,6 @@ macro_rules! name {
         pub struct $type(Arc<str>);
 
         impl $type {
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -140,8 +132,7 @@ impl fmt::Display for CheckpointName {
     }
 }
 
-/// A task's fencing number. It grows by one whenever the right to run the
-/// task changes hands.
+/// A task's fencing epoch. It is incremented whenever a node is granted the right to run the task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
@@ -160,14 +151,12 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// `<workload>-<slot>`: one place of a workload. It outlives moves, restarts
-/// and new revisions.
+/// A task's id, `<workload>-<slot>`. It is stable across migrations, restarts and revisions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
-    /// The workload it belongs to.
     pub workload: WorkloadName,
-    /// Counts from zero.
+    /// The task's zero-based ordinal within its workload.
     pub slot: u32,
 }
 
@@ -218,21 +207,20 @@ macro_rules! number {
 }
 
 number! {
-    /// `m-<number>`: one migration, numbered by the cluster.
+    /// A migration's id, `m-<number>`, assigned by the cluster.
     MigrationId, "m-", Migration
 }
 number! {
-    /// `g-<number>`: migrations that are frozen and committed together.
+    /// The id of a migration group, `g-<number>`. The group's migrations are frozen and committed together.
     GroupId, "g-", Group
 }
 
-/// `<task>@<epoch>`: what one node runs of a task. Names directories.
+/// The id of a task instance, `<task>@<epoch>`: the task as one node runs it. Used in directory names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InstanceId {
-    /// The task.
     pub task: TaskId,
-    /// The epoch at which it may run.
+    /// The epoch at which the instance may run.
     pub epoch: Epoch,
 }
 

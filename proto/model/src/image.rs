@@ -1,41 +1,42 @@
-//! Images the cluster knows of.
+//! Images known to the cluster, and image references.
 //!
-//! A name such as `redis:7` leads to the latest import. Whatever is made from an image is pinned to what the name led to
-//! at that time, by `redis:7@sha256:…`. Once the name leads elsewhere, the former content is called just that, and is kept
-//! as long as something needs it.
+//! A name such as `redis:7` resolves to its latest import. Anything created from an image is pinned to the
+//! digest that the name had at that time, as in `redis:7@sha256:…`. Once the name points to another image,
+//! the old image is known only by this pinned reference, and is kept as long as it is in use.
 
 use crate::ids::NodeName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The registry of images whose names begin with no host.
+/// The registry for image names without a host.
 pub const DOCKER_HUB: &str = "docker.io";
 
-/// The name of the settings that count for all registries. No host has this name.
+/// The pseudo registry name for settings that apply to all registries. It is not a valid registry host.
 pub const DEFAULT_REGISTRY: &str = "default";
 
-/// An image and where it is.
+/// An image, and the nodes that store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// The name that workloads use, with its tag; the name of a former image also has its digest.
+    /// The name and tag by which workloads refer to the image. Includes the digest if the image was
+    /// superseded.
     pub reference: String,
-    /// `sha256:<hex>` of its manifest.
+    /// `sha256:<hex>` of the image's manifest.
     pub digest: String,
-    /// Bytes of all its blobs.
+    /// Total size of the image's blobs.
     pub size_bytes: u64,
-    /// The nodes that have it.
+    /// The nodes that store the image.
     pub holders: BTreeSet<NodeName>,
-    /// When the cluster first saw it, in Unix milliseconds.
+    /// When the image was first imported, in Unix milliseconds.
     pub imported_ms: u64,
 }
 
 impl Image {
-    /// What pins its content, whatever its name leads to later.
+    /// A reference with the image's digest, which stays valid if the tag is reassigned.
     pub fn pinned(&self) -> String {
         pinned(&self.reference, &self.digest)
     }
 
-    /// Whether its name leads to something else by now, or to nothing.
+    /// Whether the image's tag now points to another image, or to none.
     pub fn is_former(&self) -> bool {
         self.reference.contains('@')
     }
@@ -45,27 +46,28 @@ impl Image {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PullPolicy {
-    /// Only if the cluster has no image of this name.
+    /// Pull only if the cluster has no image of this name.
     #[default]
     IfNotPresent,
-    /// With every `apply`.
+    /// Pull on every `apply`.
     Always,
-    /// The cluster must have the image already.
+    /// Never pull. The cluster must already have the image.
     Never,
 }
 
-/// A reference that means this content for ever: `redis:7@sha256:…`.
+/// Builds an immutable reference from a name and a digest: `redis:7@sha256:…`.
 pub fn pinned(reference: &str, digest: &str) -> String {
     format!("{}@{digest}", name(reference))
 }
 
-/// A reference without its digest.
+/// Strips the digest from an image reference.
 pub fn name(reference: &str) -> &str {
     reference.split_once('@').map_or(reference, |(name, _)| name)
 }
 
-/// A reference as the cluster calls images: short as `docker` shows it, and with a tag. `redis`, `library/redis` and
-/// `docker.io/library/redis:latest` are all `redis:latest`. A node's image store has the same rule.
+/// Normalizes an image reference to the short form that `docker` shows, with a tag. `redis`, `library/redis`
+/// and `docker.io/library/redis:latest` all become `redis:latest`. A node's image store applies the same
+/// rule.
 pub fn normalised(reference: &str) -> String {
     let path = reference.strip_prefix("docker.io/").unwrap_or(reference);
     let short = path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path);
@@ -74,7 +76,8 @@ pub fn normalised(reference: &str) -> String {
     if last.contains([':', '@']) { short.to_owned() } else { format!("{short}:latest") }
 }
 
-/// Whether the first part of an image's name is a registry's host: it has a dot or a port, or it is `localhost`.
+/// Whether the first component of an image name is a registry host: it has a dot or a port, or is
+/// `localhost`.
 pub fn is_host(text: &str) -> bool {
     let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
     let is_label =
@@ -83,7 +86,7 @@ pub fn is_host(text: &str) -> bool {
         && port.map_or(host.contains('.') || host == "localhost", |port| port.parse::<u16>().is_ok())
 }
 
-/// The name under which a registry's settings are stored, however its host is written.
+/// The canonical form of a registry host, under which the registry's settings are stored.
 pub fn registry_name(host: &str) -> String {
     let host = host.to_ascii_lowercase();
     match host.strip_suffix(":443").filter(|host| is_host(host)).unwrap_or(&host) {
@@ -92,13 +95,13 @@ pub fn registry_name(host: &str) -> String {
     }
 }
 
-/// The registry that a name begins with, or Docker Hub, and the rest of the name.
+/// Splits an image name into its registry (Docker Hub by default) and the remainder.
 pub fn split_host(name: &str) -> (String, String) {
     let (host, rest) = name.split_once('/').filter(|(host, _)| is_host(host)).unwrap_or((DOCKER_HUB, name));
     (registry_name(host), rest.into())
 }
 
-/// An image's registry, and the name of its repository there.
+/// Returns the registry and the repository name of an image reference.
 pub fn repository(reference: &str) -> (String, String) {
     let (host, rest) = split_host(reference);
     let path = rest.split([':', '@']).next().unwrap_or_default();

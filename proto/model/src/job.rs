@@ -1,27 +1,27 @@
-//! Jobs: work that ends. A `job` workload runs once; a `cron` workload runs again at each time of its schedule.
+//! Jobs: workloads that run to completion. A `job` workload runs once; a `cron` workload runs on a schedule.
 //!
-//! Each run has a revision of its own, so the tasks of one run are never taken for those of another.
+//! Each run has its own revision, so tasks of different runs are never confused.
 
 use crate::duration;
 use crate::update::Failure;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How many runs of a workload are remembered.
+/// Number of runs kept in a job's history.
 pub const RUNS_KEPT: usize = 10;
 
-/// How a job is done.
+/// Settings for a job's runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct JobPolicy {
     /// How many tasks must succeed.
     pub completions: u32,
-    /// How many of them run at a time.
+    /// How many tasks run at a time.
     pub parallelism: u32,
-    /// How long a run may take. Then it has failed.
+    /// Maximum duration of a run. A run that exceeds it fails.
     #[serde(with = "optional", skip_serializing_if = "Option::is_none")]
     pub active_deadline: Option<Duration>,
-    /// How long after its end a job is deleted. Not set: it stays until a user deletes it.
+    /// How long after it finishes the job is deleted. If unset, it stays until a user deletes it.
     #[serde(with = "optional", skip_serializing_if = "Option::is_none")]
     pub ttl_after_finished: Option<Duration>,
 }
@@ -32,46 +32,46 @@ impl Default for JobPolicy {
     }
 }
 
-/// When a job runs again and again.
+/// The schedule of a `cron` workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CronPolicy {
-    /// The times, as in crontab(5): minute, hour, day of the month, month, day of the week.
+    /// A crontab(5) expression: minute, hour, day of month, month, day of week.
     pub schedule: String,
-    /// Where these times are meant, as in the IANA time zone database.
+    /// The IANA time zone in which the schedule is interpreted.
     #[serde(default = "CronPolicy::default_time_zone")]
     pub time_zone: String,
-    /// What happens when a run is due and the last one hasn't ended.
+    /// What happens when a run is due while the previous one is still active.
     #[serde(default)]
     pub concurrency_policy: ConcurrencyPolicy,
-    /// How late a run may still begin, after there was no leader at its time.
+    /// How late a run may still start if there was no leader at its scheduled time.
     #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
     pub starting_deadline: Duration,
-    /// No run begins.
+    /// While true, no new runs start.
     #[serde(default)]
     pub suspended: bool,
 }
 
 impl CronPolicy {
-    /// The time zone if the user doesn't choose one.
+    /// The default time zone of a schedule.
     pub fn default_time_zone() -> String {
         "UTC".into()
     }
 
-    /// How late a run may begin if the user doesn't choose a time.
+    /// The default deadline for starting a missed run.
     pub fn default_starting_deadline() -> Duration {
         Duration::from_secs(3600)
     }
 }
 
-/// What happens when a run is due and the last one hasn't ended.
+/// What happens when a cron run is due while the previous one is still active.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConcurrencyPolicy {
-    /// The one that is due is left out.
+    /// The new run is skipped.
     #[default]
     Forbid,
-    /// The last one is stopped.
+    /// The previous run is stopped and replaced.
     Replace,
 }
 
@@ -79,17 +79,17 @@ pub enum ConcurrencyPolicy {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Run {
-    /// When it began, in Unix milliseconds.
+    /// When the run started, in Unix milliseconds.
     pub began_ms: u64,
-    /// When it ended. `None`: it goes on.
+    /// When the run finished, in Unix milliseconds. `None` while it is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// Why it has failed.
+    /// Why the run failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
 }
 
-/// For `#[serde(with = ...)]` on durations that may be left out.
+/// Serde support for optional durations, for use with `#[serde(with = ...)]`.
 pub mod optional {
     use super::duration;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -99,18 +99,12 @@ pub mod optional {
     #[serde(transparent)]
     struct Item(#[serde(with = "duration")] Duration);
 
-    /// Writes a duration as text.
-    ///
-    /// # Errors
-    /// Only the serializer's own.
+    /// Serializes an optional duration as a string such as `1m 30s`.
     pub fn serialize<S: Serializer>(value: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
         value.map(Item).serialize(to)
     }
 
-    /// Reads a duration from text.
-    ///
-    /// # Errors
-    /// The text isn't a duration.
+    /// Deserializes an optional duration from a string such as `1m 30s`.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
         Ok(Option::<Item>::deserialize(from)?.map(|item| item.0))
     }

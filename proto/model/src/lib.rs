@@ -1,5 +1,5 @@
-//! The words of Dray as types: ids, specs, resources, and the states of
-//! tasks, nodes and migrations with their legal transitions.
+//! Dray's domain model: ids, specs, resources, and the states of tasks, nodes and migrations with their legal
+//! transitions.
 //!
 //! This crate does no I/O and reads no clock; every other crate may use it.
 
@@ -52,7 +52,7 @@ pub use task::{Desired, Observed, Task, TaskPhase};
 pub use volume::{Volume, VolumeCopy, VolumeDir, VolumeId};
 pub use workload::Workload;
 
-/// Whether a field has its default value, so that serde needn't write it.
+/// Whether a value equals its default. For serde's `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -1,4 +1,4 @@
-//! Migrations: the replicated record that moves one task between two nodes.
+//! Live migrations: the replicated record of a task's migration between two nodes.
 //!
 //! ```text
 //! Requested -> Reserved -> Prepared -> PreCopy -> Converged -> Frozen -> Restored -> Committed -> Resumed -> (Filled) -> Cleaned
@@ -6,9 +6,8 @@
 //!     +-----------+-----------+-----------+-----------+-----------+----------+-> Aborted
 //! ```
 //!
-//! `Committed` and `Aborted` exclude each other: whichever entry comes first
-//! in the log wins, and nothing leaves either. The members of a group are
-//! committed by one entry or aborted by one entry, all of them.
+//! `Committed` and `Aborted` are mutually exclusive: the first such entry in the Raft log wins, and cannot be
+//! reversed. All members of a migration group are committed or aborted by a single entry.
 
 mod figures;
 mod terms;
@@ -19,43 +18,36 @@ pub use terms::{Engine, Freeze, Terms};
 use crate::ids::{Epoch, GroupId, MigrationId, NodeName, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// One move of a task.
+/// One live migration of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
-    /// Numbered by the cluster.
     pub id: MigrationId,
-    /// The migrations that are frozen and committed together with it.
+    /// The migration group, whose members are frozen and committed together.
     pub group: Option<GroupId>,
-    /// What moves.
     pub task: TaskId,
-    /// From here.
     pub source: NodeName,
-    /// To here.
     pub target: NodeName,
-    /// The task's epoch on the source. On the target it is the next.
+    /// The task's epoch on the source. Its epoch on the target is one higher.
     pub epoch: Epoch,
-    /// How it moves.
     pub terms: Terms,
-    /// Where it stands.
     pub phase: MigrationPhase,
-    /// Whether its time for converging has run out and it is frozen all the
-    /// same.
+    /// Whether pre-copy timed out before converging, and the task is frozen anyway.
     pub forced: bool,
-    /// Why it was begun.
+    /// Why the migration was started.
     pub reason: String,
-    /// Why it was aborted. What follows the first line is the end of a log.
+    /// Why the migration was aborted. Any lines after the first are the tail of a log.
     pub failure: Option<String>,
     /// When each phase was entered, on the leader's clock.
     pub history: Vec<PhaseTime>,
-    /// What both sides measured.
+    /// Statistics merged from the reports of both sides.
     pub figures: Figures,
-    /// When the leader decides what becomes of it, in Unix milliseconds; not
-    /// set while it waits for its turn.
+    /// When the leader aborts or forces the migration, in Unix milliseconds. `None` while the migration is
+    /// queued.
     pub deadline_ms: Option<u64>,
 }
 
 impl Migration {
-    /// Enters a phase if that is a step forward. Says whether it was.
+    /// Advances the migration to phase `to` if the transition is legal. Returns whether it was.
     pub fn advance(&mut self, to: MigrationPhase, now_ms: u64) -> bool {
         let legal = self.phase.may_become(to);
         if legal {
@@ -65,62 +57,60 @@ impl Migration {
         legal
     }
 
-    /// Whether the task is fenced by it: its owner may still change.
+    /// Whether the migration is neither committed nor aborted, so the task's owner may still change.
     pub fn is_undecided(&self) -> bool {
         self.phase < MigrationPhase::Committed
     }
 
-    /// Whether nodes work on it and a task's pages may be on their way.
+    /// Whether the nodes are working on the migration, and memory pages may be in transit.
     pub fn is_under_way(&self) -> bool {
         let working = MigrationPhase::Requested < self.phase && self.phase < MigrationPhase::Resumed;
         working || self.lends()
     }
 
-    /// Whether memory may be on its way to the target.
+    /// Whether memory may be in transit to the target, so there is progress to report.
     pub fn has_progress(&self) -> bool {
         self.phase.is_transfer() || self.lends()
     }
 
-    /// Whether the task is the target's, and some of its memory may still be
-    /// at the source only.
+    /// Whether the target owns the task while some of its memory may still exist only on the source.
     pub fn lends(&self) -> bool {
         self.terms.is_postcopy() && self.phase.is_between_commit_and_filled()
     }
 }
 
-/// Where a migration stands, in order.
+/// The phases of a migration, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MigrationPhase {
-    /// Room on the target is set aside; it waits for its turn. The task runs.
+    /// The migration is queued, and capacity is reserved on the target. The task is running.
     Requested,
-    /// The target prepares. The task runs.
+    /// The target is preparing to receive the task, which is still running.
     Reserved,
-    /// The target waits for it. The task runs.
+    /// The target is ready to receive the task, which is still running.
     Prepared,
-    /// Rounds of memory and files go over. The task runs.
+    /// The source is copying memory and files in rounds while the task runs.
     PreCopy,
-    /// What is left fits the downtime budget. The task runs.
+    /// The remaining data fits the downtime budget. The task is still running.
     Converged,
-    /// The source says that it froze the task.
+    /// The source has reported that the task is frozen.
     Frozen,
-    /// It is complete on the target and held there.
+    /// The task is restored on the target, where it stays frozen until the commit.
     Restored,
     /// The target owns the task.
     Committed,
-    /// It runs on the target.
+    /// The task is running on the target.
     Resumed,
-    /// Only after a post-copy: nobody needs the source's memory any more.
+    /// Post-copy only: the target has all memory, so the source's copy is no longer needed.
     Filled,
-    /// The source has nothing left of it.
+    /// The source has removed everything that belonged to the task.
     Cleaned,
-    /// The source owns the task as before.
+    /// The migration was aborted, and the source still owns the task.
     Aborted,
 }
 
 impl MigrationPhase {
-    /// Whether one phase may follow another. What the source reports may be
-    /// skipped, because reports can be lost; none is ever entered twice or
-    /// left backwards.
+    /// Whether the transition to phase `to` is legal. Phases that the source reports may be skipped, because
+    /// reports can be lost. No phase is entered twice, and no transition goes backward.
     pub fn may_become(self, to: MigrationPhase) -> bool {
         use MigrationPhase::{
             Aborted, Cleaned, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved,
@@ -141,27 +131,25 @@ impl MigrationPhase {
         }
     }
 
-    /// Whether nothing more will happen.
+    /// Whether the phase is terminal.
     pub fn is_final(self) -> bool {
         matches!(self, MigrationPhase::Cleaned | MigrationPhase::Aborted)
     }
 
-    /// Whether the target owns the task, and may not have all of its memory.
+    /// Whether the target owns the task, but may not have all of its memory yet.
     pub fn is_between_commit_and_filled(self) -> bool {
         matches!(self, MigrationPhase::Committed | MigrationPhase::Resumed)
     }
 
-    /// Whether the source may be sending: from the target's word that it is
-    /// ready until the decision.
+    /// Whether the source may be sending data: from `Prepared` until the commit or abort.
     pub fn is_transfer(self) -> bool {
         MigrationPhase::Prepared <= self && self < MigrationPhase::Committed
     }
 }
 
-/// When a phase was entered.
+/// When a migration entered a phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PhaseTime {
-    /// The phase.
     pub phase: MigrationPhase,
     /// Unix milliseconds.
     pub at_ms: u64,
@@ -170,36 +158,35 @@ pub struct PhaseTime {
 /// One of the two nodes of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Side {
-    /// The node it leaves.
+    /// The node that the task migrates from.
     Source,
-    /// The node it goes to.
+    /// The node that the task migrates to.
     Target,
 }
 
-/// What one side says of its part. Written by the agents.
+/// A point in a migration that the source's or the target's agent reports having reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Milestone {
-    /// Target: everything is ready to receive.
+    /// Target: ready to receive the task.
     Prepared,
-    /// Source: rounds go over while the task runs.
+    /// Source: pre-copy rounds are in progress while the task runs.
     PreCopy,
-    /// Source: what is left fits the budget, or there is nothing to copy
-    /// beforehand. Says so before it freezes only if it has to wait.
+    /// Source: the remaining data fits the downtime budget, or there is nothing to pre-copy. Reported before
+    /// the freeze only if the source has to wait.
     Converged,
     /// Source: the task is frozen and being dumped.
     Frozen,
-    /// Target: restored and held. This asks for the commit.
+    /// Target: the task is restored and still frozen. Requests the commit.
     Restored,
-    /// Target: the task runs.
+    /// Target: the task is running.
     Resumed,
-    /// Target: it needs nothing more from the source.
+    /// Target: no more memory is needed from the source.
     Filled,
-    /// Nothing of it is left on this side but what the log grants it.
+    /// Either side: cleanup is complete, and the node has only what the log assigns to it.
     Cleaned,
-    /// This side can't go on. This asks for the abort.
+    /// Either side: the migration cannot continue. Requests the abort.
     Failed {
-        /// Why, for a person. What follows the first line is the end of the
-        /// log of what failed.
+        /// The error message. Any lines after the first are the log tail of the component that failed.
         failure: String,
     },
 }

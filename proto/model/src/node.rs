@@ -13,41 +13,43 @@ use std::net::{Ipv4Addr, SocketAddr};
 /// A machine that runs an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name.
     pub name: NodeName,
-    /// What its agent said of it at the last start.
+    /// What the node's agent reported when it last started.
     pub about: About,
-    /// The node's own address in the cluster's range.
+    /// The node's own IP in the cluster CIDR.
     pub overlay_ip: Ipv4Addr,
-    /// Written by the leader.
+    /// Whether the node is ready or lost. Written by the leader.
     pub liveness: Liveness,
-    /// Since when it is live or lost, in Unix milliseconds.
+    /// When `liveness` last changed, in Unix milliseconds.
     pub since_ms: u64,
-    /// Whether an operator keeps new tasks away.
+    /// Whether an operator has marked the node unschedulable.
     pub cordoned: bool,
-    /// Whether an operator wants its tasks moved away.
+    /// Whether an operator has asked to migrate all tasks off the node.
     pub draining: bool,
-    /// Since when, in Unix milliseconds.
+    /// When the drain started, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub draining_since_ms: u64,
-    /// Whether an operator says that its machine is off for good: it is forgotten once it is lost.
+    /// Whether an operator has marked the node for deletion. It is removed once it is lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
-    /// When it first joined, in Unix milliseconds.
+    /// When the node first joined, in Unix milliseconds.
     pub registered_ms: u64,
-    /// Whether the leader misses its heartbeats, while it isn't lost yet. It gets no new tasks meanwhile.
+    /// Whether the node is missing heartbeats but has not been declared lost yet. A silent node gets no new
+    /// tasks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub silent: bool,
-    /// Whether its agent reports that the disk is nearly full. The node gets no new tasks or replicas meanwhile.
+    /// Whether the agent reports that the disk is nearly full. Such a node gets no new tasks or volume
+    /// replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_pressure: bool,
-    /// The tasks that couldn't leave when the present drain last had nothing to move. Written by the planner.
+    /// The tasks that were still blocked when the current drain last ran out of tasks to migrate. Written by
+    /// the planner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_by_drain: Option<BTreeSet<TaskId>>,
-    /// What users have done to its labels. `about` has the result, whatever the agent says.
+    /// Label changes made by users, which override the agent's labels. `about` holds the merged result.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub relabelled: LabelChanges,
-    /// Only tasks that tolerate all of these run here. Written by users.
+    /// Only tasks that tolerate all of these taints run on the node. Written by users.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub taints: BTreeSet<String>,
 }
@@ -56,73 +58,72 @@ pub struct Node {
 pub type LabelChanges = BTreeMap<String, Option<String>>;
 
 impl Node {
-    /// Whether a task may be placed on it at all.
+    /// Whether new tasks may be placed on the node.
     pub fn is_open(&self) -> bool {
         self.liveness == Liveness::Ready && !self.cordoned && !self.draining && !self.disk_pressure
     }
 }
 
-/// What an agent says of its machine.
+/// What an agent reports about its machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
     /// Changes with each boot of the machine.
     pub boot_id: String,
-    /// For selecting.
     pub labels: Labels,
-    /// What its tasks may take together.
+    /// Total resources available to the node's tasks.
     pub capacity: Amounts,
-    /// Where its agent serves other agents and the schedulers.
+    /// The address at which the agent serves other agents and the schedulers.
     pub peer_address: SocketAddr,
-    /// Where tunnelled frames go.
+    /// The node's VXLAN tunnel endpoint.
     pub underlay_ip: Ipv4Addr,
-    /// What its kernel and tools can do.
     pub capabilities: Capabilities,
 }
 
 impl About {
-    /// What its tasks may take together. There is no limit for volumes if the agent hasn't said how large its disk is.
+    /// Total resources that tasks may reserve. Disk space is unlimited if the agent has not reported a disk
+    /// size.
     pub fn room(&self) -> Amounts {
         let disk_bytes = if self.capacity.disk_bytes == 0 { u64::MAX } else { self.capacity.disk_bytes };
         Amounts { disk_bytes, ..self.capacity }
     }
 }
 
-/// What a node's kernel and tools can do.
+/// The features that a node's kernel, CPU and tools support.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
-    /// CRIU's version; empty where there is none that works.
+    /// CRIU's version. Empty if the node has no working CRIU.
     pub criu: String,
-    /// `v1`, `v2` or `hybrid`.
+    /// The cgroup mode: `v1`, `v2` or `hybrid`.
     pub cgroup: String,
-    /// The agent's version.
     pub agent_version: String,
-    /// Processors.
+    /// Number of CPUs.
     pub cpus: u32,
-    /// How it can find changed pages as a source, and take them as a target.
+    /// The dirty page tracking engines that the node supports as a migration source and target.
     pub engines: BTreeSet<Engine>,
-    /// What its processors can do.
     pub cpu_features: CpuFeatures,
-    /// Which of its directories containers may use, and whether all nodes that have such a one have the same.
+    /// The host directories that containers may mount. The value is true if the directory has the same
+    /// contents on all nodes that offer it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_paths: BTreeMap<String, bool>,
-    /// Whether it can keep tasks from reaching each other.
+    /// Whether the node has a firewall that can enforce network policies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub packet_filter: bool,
-    /// Others encrypt by it what they send to the node's tasks (WireGuard, base64). Empty: they don't encrypt.
+    /// The node's WireGuard public key, in base64. If empty, traffic to its tasks is not encrypted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub public_key: String,
-    /// The largest packet between tasks that the network between the nodes lets it take, in bytes. Zero: it doesn't say.
+    /// The largest task-to-task packet that the underlay network can carry to this node, in bytes. Zero if
+    /// not reported.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub mtu: u32,
-    /// The counted resources that it offers, such as `gpu`.
+    /// The counted resources that the node offers, such as `gpu`.
     #[serde(default, skip_serializing_if = "Counted::is_empty")]
     pub counted: Counted,
 }
 
-/// Whether a release of something, CRIU or a kernel, may not know what another one has or writes. The first two numbers of
-/// a version are what formats and features go by; an unknown version is the lowest.
+/// Whether the target's CRIU or kernel version is older than the source's. Only major and minor are compared,
+/// because they determine formats and features. An unknown version counts as the oldest.
 pub fn is_older(target: &str, source: &str) -> bool {
     release(target) < release(source)
 }
@@ -134,12 +135,12 @@ fn release(version: &str) -> (u32, u32) {
     (next(), next())
 }
 
-/// Whether the leader hears from a node.
+/// Whether the leader receives heartbeats from a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Liveness {
-    /// Yes.
+    /// The node has sent a heartbeat within the node-loss timeout.
     Ready,
-    /// Not for longer than the node-loss timeout.
+    /// The node has sent no heartbeat for longer than the node-loss timeout.
     Lost,
 }
 

@@ -1,4 +1,5 @@
-//! Placement rules and autoscaling, as a manifest states them. Manifests and the log use the same names here.
+//! Placement rules and autoscaling settings. Manifests and the Raft log use the same field names for these
+//! types.
 
 use crate::duration;
 use crate::ids::WorkloadName;
@@ -11,17 +12,18 @@ use std::time::Duration;
 /// Amounts of resources that the scheduler only counts, such as `gpu`.
 pub type Counted = BTreeMap<String, u64>;
 
-/// Which nodes, and which other workloads, a task is to run with.
+/// Node affinity, and affinity and anti-affinity to other workloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct Affinity {
     /// Rules about the node's labels.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeAffinity>,
-    /// The node must run a task of each of these workloads. One that runs nowhere doesn't count.
+    /// The node must run a task of each of these workloads. Workloads that run nowhere are ignored.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub with: BTreeSet<WorkloadName>,
-    /// The node must run no task of these workloads, and their tasks avoid this workload's nodes in turn.
+    /// The node must run no task of these workloads. The rule is symmetric: their tasks also avoid this
+    /// workload's nodes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub away_from: BTreeSet<WorkloadName>,
 }
@@ -30,10 +32,10 @@ pub struct Affinity {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeAffinity {
-    /// Only these nodes will do.
+    /// Tasks run only on nodes that match this selector.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub require: Option<Selector>,
-    /// These nodes are chosen while one of them has capacity.
+    /// Nodes that match this selector are preferred while one of them has capacity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefer: Option<Selector>,
 }
@@ -44,12 +46,12 @@ impl Affinity {
         !self.with.is_empty() || !self.away_from.is_empty()
     }
 
-    /// The selectors that a node must meet.
+    /// The selectors that a node must match.
     pub fn required(&self) -> impl Iterator<Item = &Selector> {
         self.nodes.iter().filter_map(|rule| rule.require.as_ref())
     }
 
-    /// The selectors that a node should meet.
+    /// The selectors of preferred nodes.
     pub fn preferred(&self) -> impl Iterator<Item = &Selector> {
         self.nodes.iter().filter_map(|rule| rule.prefer.as_ref())
     }
@@ -59,23 +61,21 @@ impl Affinity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TopologySpread {
-    /// The label, such as `zone`.
+    /// The node label that defines the topology domains, such as `zone`.
     pub key: String,
-    /// Whether a task rather waits than lets the counts differ by more than one.
+    /// Whether a task stays pending if placing it would make the skew greater than one.
     #[serde(default)]
     pub strict: bool,
 }
 
-/// Lets CPU usage decide the number of replicas.
+/// Scales a workload's replica count by CPU usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Autoscaling {
-    /// The fewest replicas.
     #[serde(default = "Autoscaling::default_min_replicas")]
     pub min_replicas: u32,
-    /// The most replicas.
     pub max_replicas: u32,
-    /// The mean usage per task to aim for.
+    /// Target mean CPU usage per task.
     pub target_cpu: CpuMillis,
     /// How long usage must stay low before replicas are removed.
     #[serde(default = "Autoscaling::default_scale_down_delay", with = "duration")]
@@ -87,12 +87,12 @@ impl Autoscaling {
         1
     }
 
-    /// The same as in Kubernetes.
+    /// The default scale-down delay: five minutes, as in Kubernetes.
     pub fn default_scale_down_delay() -> Duration {
         Duration::from_secs(300)
     }
 
-    /// The nearest allowed number of replicas.
+    /// Clamps a replica count to the range from `min_replicas` to `max_replicas`.
     pub fn clamp(&self, replicas: u32) -> u32 {
         replicas.min(self.max_replicas).max(self.min_replicas)
     }

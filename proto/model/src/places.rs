@@ -1,34 +1,33 @@
-//! Where addresses are: what nodes ask of the schedulers, and what they are told.
+//! Endpoint locations: how a node learns from the schedulers which node hosts an IP.
 
 use crate::catalog::CatalogChange;
 use crate::cluster::LogPosition;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// What a node wants to know from now on.
+/// A change to the set of addresses whose locations a node watches.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wish {
-    /// Addresses that it wants to be told now, and whenever their node changes.
+    /// Addresses whose location the scheduler must send now, and again whenever it changes.
     pub follow: BTreeSet<Ipv4Addr>,
-    /// Addresses that it needs no more.
+    /// Addresses that the node no longer needs updates for.
     pub leave: BTreeSet<Ipv4Addr>,
-    /// The latest position that the node knows. A scheduler whose log lacks it must not answer.
+    /// The latest log position that the node knows. A scheduler whose log lacks it must not respond.
     pub seen: Option<LogPosition>,
-    /// Whether a scheduler without a leader may answer, too. Its answers may be old.
+    /// Whether a scheduler without a leader may respond, although its state may be stale.
     pub accept_old: bool,
-    /// Whether it wants to be told the [`crate::catalog::Catalog`], too. Only the first wish of a stream says it.
+    /// Whether to also send the [`crate::catalog::Catalog`]. Read from the first message of a stream only.
     pub catalog: bool,
 }
 
-/// The nodes that have some addresses.
+/// The current locations of subscribed addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Places {
-    /// The last entry of the log that is taken into account.
+    /// Index of the last log entry that the update reflects.
     pub index: u64,
-    /// The position of the log that this was computed from.
+    /// The log position that the update was computed from.
     pub position: Option<LogPosition>,
-    /// By address, the underlay address of the node that has it; `None`: nobody has it.
+    /// Maps each address to the underlay IP of the node that hosts it, or to `None` if no node does.
     pub nodes: BTreeMap<Ipv4Addr, Option<Ipv4Addr>>,
-    /// What has changed in the catalog.
     pub catalog: Option<CatalogChange>,
 }

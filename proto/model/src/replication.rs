@@ -6,15 +6,15 @@ use std::time::Duration;
 /// The strictest replication settings among a task's volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicationPolicy {
-    /// The time from one snapshot to the next.
+    /// Interval between snapshots.
     pub interval: Duration,
-    /// The most recent writes that an automatic failover may lose. The default is three intervals and one minute: a lag also
-    /// includes the transfer, and the time until a node is declared lost.
+    /// Maximum replication lag at which a failover is automatic. Defaults to three intervals plus one minute,
+    /// because the lag also includes the transfer and the time until a node is declared lost.
     pub max_lag: Duration,
 }
 
 impl ReplicationPolicy {
-    /// The default settings for an interval.
+    /// Creates a replication policy with the default `max_lag` for `interval`.
     pub fn with_interval(interval: Duration) -> ReplicationPolicy {
         let max_lag = interval.saturating_mul(3).saturating_add(Duration::from_secs(60));
         ReplicationPolicy { interval, max_lag }

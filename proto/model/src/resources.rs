@@ -1,11 +1,10 @@
-//! Amounts of processor, memory and processes. Users, configuration files and the schedulers' log write them in the same
-//! way.
+//! Quantities of CPU, memory and PIDs. Manifests, config files and the Raft log all use the same notation.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Thousandths of a processor. Written `250m`, `1` or `1.5`.
+/// A CPU quantity in millicores. Written `250m`, `1` or `1.5`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Scalar", into = "String")]
 pub struct CpuMillis(pub u64);
@@ -15,18 +14,16 @@ pub struct CpuMillis(pub u64);
 #[serde(try_from = "Scalar", into = "String")]
 pub struct MemoryBytes(pub u64);
 
-/// Why a text is not an amount.
+/// Why a string is not a valid resource quantity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
-    /// Not an amount of processor.
-    #[error("{0:?} is not an amount of cpu: write 250m, 1 or 1.5")]
+    #[error("invalid CPU quantity {0:?}: use a value such as 250m, 1 or 1.5")]
     Cpu(String),
-    /// Not an amount of memory.
-    #[error("{0:?} is not an amount of memory: write 64Mi, 1Gi, 500M or plain bytes")]
+    #[error("invalid memory quantity {0:?}: use a value such as 64Mi, 1Gi, 500M or plain bytes")]
     Memory(String),
 }
 
-/// An amount in a file: a number or a text.
+/// A serialized quantity: a number or a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Scalar {
@@ -131,31 +128,27 @@ macro_rules! scalar {
 scalar!(CpuMillis, Cpu);
 scalar!(MemoryBytes, Memory);
 
-/// Amounts of each resource; absent means: not asked for, or not limited.
+/// Resource requests or limits. An unset field means no request or no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quantities {
-    /// Processor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<CpuMillis>,
-    /// Memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryBytes>,
-    /// Processes and threads.
+    /// Number of processes and threads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pids: Option<u64>,
 }
 
-/// Plain amounts to add, subtract and compare: what a node has, or what is
-/// taken of it.
+/// Resource amounts that can be added, subtracted and compared, such as a node's capacity or its
+/// reservations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amounts {
-    /// Thousandths of a processor.
     pub cpu_millis: u64,
-    /// Bytes.
     pub memory_bytes: u64,
-    /// Processes and threads.
+    /// Number of processes and threads.
     pub pids: u64,
-    /// Bytes on the disk that volumes may take.
+    /// Disk space for volumes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub disk_bytes: u64,
 }
@@ -172,7 +165,7 @@ impl From<Quantities> for Amounts {
 }
 
 impl Amounts {
-    /// Sum, saturating.
+    /// Adds `other` to each amount, saturating.
     #[must_use]
     pub fn plus(self, other: Amounts) -> Amounts {
         Amounts {
@@ -183,7 +176,7 @@ impl Amounts {
         }
     }
 
-    /// What is left after taking `other`, never below zero.
+    /// Subtracts `other` from each amount, saturating at zero.
     #[must_use]
     pub fn minus(self, other: Amounts) -> Amounts {
         Amounts {
@@ -194,7 +187,7 @@ impl Amounts {
         }
     }
 
-    /// Whether every amount is at most the other's.
+    /// Whether every amount fits into the given capacity.
     pub fn fits(self, room: Amounts) -> bool {
         self.cpu_millis <= room.cpu_millis
             && self.memory_bytes <= room.memory_bytes
@@ -228,7 +221,8 @@ mod tests {
         assert_eq!(MemoryBytes(3 << 29).to_string(), "1536Mi");
     }
 
-    /// An amount that is written and can't be read back would stop every scheduler, again and again.
+    /// A quantity that is written to the log but can't be parsed back would put every scheduler into a crash
+    /// loop.
     #[test]
     fn every_amount_can_be_read_back() {
         for amount in [0, 1, 999, 1000, 20_000_001_000_000_000, u64::MAX / 1000 + 1, u64::MAX - 1, u64::MAX] {

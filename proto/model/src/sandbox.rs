@@ -1,4 +1,4 @@
-//! What a container's processes may do and take, beside processors and memory.
+//! A container's security context, tmpfs mounts, and limits other than CPU and memory.
 
 use crate::resources::MemoryBytes;
 use serde::{Deserialize, Serialize};
@@ -12,31 +12,30 @@ pub struct Ulimits {
     pub nofile: Option<u64>,
 }
 
-/// The most that a container may read from and write to one volume per second. `None` is no limit.
+/// Per-second I/O limits for each of a container's volumes. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct IoLimits {
-    /// Bytes read.
+    /// Bytes read per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_bps: Option<MemoryBytes>,
-    /// Bytes written.
+    /// Bytes written per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub write_bps: Option<MemoryBytes>,
-    /// Read requests.
+    /// Read operations per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_iops: Option<u32>,
-    /// Write requests.
+    /// Write operations per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub write_iops: Option<u32>,
 }
 
-/// A file system in memory (tmpfs(5)). It is empty when the container starts.
+/// An in-memory file system (tmpfs(5)), which is empty when the container starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Tmpfs {
-    /// Where the container sees the file system.
     pub mount_path: String,
-    /// How much the file system holds.
+    /// Size limit of the tmpfs.
     pub size: Option<MemoryBytes>,
 }
 
@@ -46,7 +45,7 @@ pub struct Tmpfs {
 pub struct SecurityContext {
     /// Whether set-user-ID bits and file capabilities have no effect (`PR_SET_NO_NEW_PRIVS`, prctl(2)).
     pub no_new_privileges: bool,
-    /// Whether the container can't write to its root file system.
+    /// Whether the container's root file system is read-only.
     pub read_only_root_filesystem: bool,
     /// Changes to the default set of capabilities.
     pub capabilities: Capabilities,

@@ -1,7 +1,7 @@
 //! The times at which a `cron` workload runs.
 //!
-//! Only whoever proposes a command reads schedules. What a time zone means changes with its database, so schedulers of
-//! different versions could disagree; the log has the times that came of it.
+//! Schedules are evaluated only by the scheduler that proposes a command, and the Raft log stores the
+//! resulting times. Otherwise schedulers with different time zone databases could disagree.
 
 use crate::job::CronPolicy;
 use chrono::{DateTime, TimeZone, Utc};
@@ -9,35 +9,32 @@ use chrono_tz::Tz;
 use croner::Cron;
 use std::str::FromStr;
 
-/// A schedule can't be used.
+/// Why a cron schedule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// It isn't one.
+    /// The cron expression can't be parsed.
     #[error(
-        "{text:?} is not a schedule: write minute, hour, day of the month, month and day of the week, for instance \
-         \"30 3 * * *\", or @daily ({why})"
+        "invalid schedule {text:?}: expected minute, hour, day of month, month and day of week, such as \
+        \"30 3 * * *\", or @daily ({why})"
     )]
     Pattern {
-        /// What was given.
         text: String,
-        /// What is wrong.
+        /// The cron parser's error message.
         why: String,
     },
-    /// There is no such day.
-    #[error("{text:?} never comes")]
+    /// The cron expression matches no date, such as February 30.
+    #[error("schedule {text:?} never matches any date")]
     Never {
-        /// What was given.
         text: String,
     },
-    /// There is no such time zone.
-    #[error("{text:?} is not a time zone: write a name like \"Europe/Berlin\" or \"UTC\"")]
+    /// The time zone is not in the IANA database.
+    #[error("unknown time zone {text:?}: use a name such as \"Europe/Berlin\" or \"UTC\"")]
     TimeZone {
-        /// What was given.
         text: String,
     },
 }
 
-/// Times that come again and again.
+/// A parsed cron expression with its time zone.
 #[derive(Debug, Clone)]
 pub struct Schedule {
     cron: Cron,
@@ -45,10 +42,10 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Reads the schedule of a workload.
+    /// Parses the schedule of a `cron` workload.
     ///
     /// # Errors
-    /// When it makes no sense.
+    /// Fails if the expression or the time zone is invalid, or if the schedule never matches.
     pub fn of(policy: &CronPolicy) -> Result<Schedule, ScheduleError> {
         let text = &policy.schedule;
         let pattern = |why: String| ScheduleError::Pattern { text: text.clone(), why };
@@ -56,18 +53,19 @@ impl Schedule {
         let zone = Tz::from_str(&policy.time_zone)
             .map_err(|_| ScheduleError::TimeZone { text: policy.time_zone.clone() })?;
         let schedule = Schedule { cron, zone };
-        // Any time will do: what comes at all comes again within the years that are looked at.
+        // Any start time works: a schedule that matches at all recurs within the years that the search
+        // covers.
         schedule.next(0).ok_or_else(|| ScheduleError::Never { text: text.clone() })?;
         Ok(schedule)
     }
 
-    /// The first time after this one, in Unix milliseconds.
+    /// The first scheduled time after `after_ms`, in Unix milliseconds.
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         let found = self.cron.find_next_occurrence(&self.at(after_ms)?, false).ok()?;
         u64::try_from(found.timestamp_millis()).ok()
     }
 
-    /// The last time until this one, in Unix milliseconds.
+    /// The last scheduled time at or before `until_ms`, in Unix milliseconds.
     pub fn last(&self, until_ms: u64) -> Option<u64> {
         let found = self.cron.find_previous_occurrence(&self.at(until_ms)?, true).ok()?;
         u64::try_from(found.timestamp_millis()).ok()
@@ -132,10 +130,10 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for (text, zone, problem) in [
-            ("every night", "UTC", "is not a schedule"),
-            ("61 * * * *", "UTC", "is not a schedule"),
-            ("0 0 30 2 *", "UTC", "never comes"),
-            ("0 0 * * *", "Europe/Atlantis", "is not a time zone"),
+            ("every night", "UTC", "invalid schedule"),
+            ("61 * * * *", "UTC", "invalid schedule"),
+            ("0 0 30 2 *", "UTC", "never matches"),
+            ("0 0 * * *", "Europe/Atlantis", "unknown time zone"),
         ] {
             let error = schedule(text, zone).unwrap_err();
             assert!(error.contains(problem), "{text}: {error}");

@@ -1,19 +1,20 @@
-//! Secrets, configurations and logins of registries, and how templates refer to them.
+//! Secrets, configs and registry credentials, and how templates refer to them.
 //!
-//! The three kinds are stored alike, so the code calls each of them a *secret*. A secret has values by key. The replicated state
-//! holds each value encrypted, with a *fingerprint* that tells values apart and says nothing else about them.
+//! All three kinds are stored the same way, so the code calls each of them a *secret*. A secret maps keys to
+//! values. The replicated state holds each value encrypted, with a *fingerprint* that distinguishes values
+//! without revealing them.
 //!
-//! A revision's template is *pinned* to the fingerprints that its values had when the revision was written, as it is pinned to the
-//! content of its image. So a revision that comes back after a failed update has its old values again.
+//! A revision's template is *pinned* to the fingerprints that its values had when the revision was created,
+//! just as it is pinned to its image digest. A rollback therefore restores the old values.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Values in the clear, by key. They never belong into the replicated state, a log, or a file on a disk.
+/// Plaintext secret values, by key. They must never be written to the replicated state, a log, or a disk.
 pub type Entries = BTreeMap<String, Vec<u8>>;
 
-/// Encrypted values, by key.
+/// Encrypted secret values, by key.
 pub type Values = BTreeMap<String, Sealed>;
 
 /// What a secret is for.
@@ -24,7 +25,7 @@ pub enum Kind {
     Secret,
     /// Settings for containers.
     Config,
-    /// How nodes reach a registry. No container can use this kind.
+    /// Registry settings and credentials. Containers cannot use this kind.
     Registry,
 }
 
@@ -38,12 +39,11 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Names a secret, as in `config/shop`.
+/// Identifies a secret by kind and name, as in `config/shop`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SecretId {
-    /// What the secret is for.
     pub kind: Kind,
-    /// The name, which no other secret of this kind has.
+    /// Unique among the secrets of the same kind.
     pub name: String,
 }
 
@@ -53,23 +53,23 @@ impl fmt::Display for SecretId {
     }
 }
 
-/// A secret as the cluster keeps it.
+/// A secret as it is stored in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
-    /// The secret's kind and name.
     pub id: SecretId,
-    /// When the secret was made, in Unix milliseconds.
+    /// When the secret was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// The Compose project that has made the secret. Empty if none has.
+    /// The Compose project that created the secret, or empty.
     pub project: String,
-    /// The present values.
+    /// The secret's current values.
     pub values: Values,
-    /// Earlier values to which a revision or a checkpoint is pinned, the latest first.
+    /// Previous versions that a revision or a checkpoint is still pinned to, newest first.
     pub former: Vec<Values>,
 }
 
 impl Secret {
-    /// The values that a source is pinned to. If it isn't pinned to any that are known, the latest that have its key.
+    /// The version of the secret that `source` is pinned to. If no version matches the pin, returns the
+    /// newest one that has the source's key.
     pub fn version(&self, source: &Source) -> Option<&Values> {
         let versions = || std::iter::once(&self.values).chain(&self.former);
         let usable = || versions().filter(|values| source.fingerprint(values).is_some());
@@ -77,28 +77,30 @@ impl Secret {
     }
 }
 
-/// What storing values does with a secret that exists.
+/// What storing values does if the secret already exists.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PutMode {
-    /// The secret has exactly the given keys afterwards.
+    /// Replace all keys with the given ones.
     #[default]
     Replace,
-    /// The secret keeps its other keys.
+    /// Set the given keys and keep the others.
     Merge,
-    /// The request is refused.
+    /// Reject the request.
     Create,
 }
 
-/// One encrypted value.
+/// One encrypted secret value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
-    /// The nonce, the encrypted bytes and their tag, in base64.
+    /// The nonce, the encrypted bytes and the authentication tag, in base64.
     pub ciphertext: String,
-    /// A keyed hash of the value and its place.
+    /// A keyed hash of the value and of where it is stored.
     pub fingerprint: u64,
-    /// Whether only a file can hold the value: see [`fits_variable`].
+    /// Whether the value can only be mounted as a file, not set as an environment variable; see
+    /// [`fits_variable`].
     pub needs_file: bool,
-    /// When the key got this value, in Unix milliseconds. Its file has this time on every node.
+    /// When the key was set to this value, in Unix milliseconds. Used as the mounted file's timestamp on
+    /// every node.
     pub changed_ms: u64,
 }
 
@@ -107,72 +109,69 @@ pub fn fits_variable(value: &[u8]) -> bool {
     value.len() <= 127 << 10 && !value.contains(&0) && str::from_utf8(value).is_ok()
 }
 
-/// Where a variable or a file gets its content from.
+/// A reference to the secret or config that provides an environment variable or a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Source {
-    /// The secret that has the content.
     pub id: SecretId,
-    /// One of the secret's keys. `None`: all keys.
+    /// The key to use. `None` selects all keys of the secret.
     pub key: Option<String>,
-    /// The fingerprint of the content that a revision uses. `None` in what a user has written.
+    /// The fingerprint of the content that a revision is pinned to. `None` in a spec from a user.
     pub pin: Option<u64>,
 }
 
 impl Source {
-    /// Reads `NAME/KEY` or `NAME`.
+    /// Parses a secret reference of the form `NAME/KEY` or `NAME`.
     pub fn new(kind: Kind, reference: &str) -> Source {
         let (name, key) =
             reference.split_once('/').map_or((reference, None), |(name, key)| (name, Some(key)));
         Source { id: SecretId { kind, name: name.into() }, key: key.map(Into::into), pin: None }
     }
 
-    /// Writes `NAME/KEY` or `NAME`.
+    /// Formats the secret reference as `NAME/KEY` or `NAME`.
     pub fn reference(&self) -> String {
         let name = &self.id.name;
         self.key.as_ref().map_or_else(|| name.clone(), |key| format!("{name}/{key}"))
     }
 
-    /// Those values of a secret that this source means.
+    /// Selects the values of a secret that this source refers to.
     pub fn select<'v>(&self, values: &'v Values) -> impl Iterator<Item = (&'v String, &'v Sealed)> {
         values.iter().filter(|(key, _)| self.key.as_ref().is_none_or(|wanted| wanted == *key))
     }
 
-    /// The fingerprint of the values that this source means. `None` if its key is missing.
+    /// The combined fingerprint of the values that this source refers to. `None` if its key is missing.
     pub fn fingerprint(&self, values: &Values) -> Option<u64> {
         self.select(values).map(|(_, value)| value.fingerprint).reduce(u64::wrapping_add)
     }
 }
 
-/// One value of a secret as a read-only file, or all of its values as a directory.
+/// Mounts one key of a secret as a read-only file, or all keys as a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct File {
-    /// Where the container sees the file or the directory.
+    /// Path of the file or the directory in the container.
     pub path: String,
-    /// Where the content comes from.
     pub source: Source,
     /// The permission bits of each file.
     pub mode: u32,
-    /// The owner of each file, as the container counts users.
+    /// The owner of each file, as a UID inside the container.
     pub uid: u32,
-    /// The group of each file, as the container counts groups.
+    /// The group of each file, as a GID inside the container.
     pub gid: u32,
-    /// What happens when the content changes.
     pub on_change: OnChange,
 }
 
 impl File {
-    /// The permission bits if the user doesn't choose any: every user of the container may read.
+    /// The default permission bits: readable by every user in the container.
     pub const DEFAULT_MODE: u32 = 0o444;
 }
 
-/// What happens to a task when a value changes that it uses.
+/// What happens to a task when a secret or config value that it uses changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnChange {
     /// The workload gets a new revision.
     #[default]
     Restart,
-    /// The file changes while the task runs.
+    /// The file is updated in place while the task runs.
     Update,
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-/// Requirements that labels must meet, all of them. An empty selector selects everything.
+/// A label selector: a list of requirements that must all be met. An empty selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Selector {
@@ -15,7 +15,7 @@ pub struct Selector {
 
 /// A part of a selector that can't be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a requirement: write key=value, key!=value, key, !key or key in (a,b)")]
+#[error("invalid selector requirement {0:?}: expected key=value, key!=value, key, !key or key in (a,b)")]
 pub struct SelectorError(String);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,13 +63,14 @@ impl fmt::Display for Selector {
 }
 
 impl Selector {
-    /// Whether labels meet every requirement.
+    /// Whether `labels` meets every requirement of the selector.
     pub fn selects(&self, labels: &Labels) -> bool {
         self.requirements.iter().all(|requirement| requirement.admits(labels.get(requirement.key())))
     }
 }
 
-/// A label that can't have any value, nor be absent, if a node is to have `fixed` and match all selectors.
+/// Finds a label key whose requirements are unsatisfiable for a node that has the labels `fixed` and must
+/// match all `selectors`.
 pub(crate) fn contradiction<'a>(fixed: &Labels, selectors: &[&'a Selector]) -> Option<&'a String> {
     let all = || selectors.iter().flat_map(|selector| &selector.requirements);
     let can_hold = |key: &String| {
@@ -81,7 +82,7 @@ pub(crate) fn contradiction<'a>(fixed: &Labels, selectors: &[&'a Selector]) -> O
         match (fixed.get(key), listed) {
             (Some(value), _) => holds(Some(value)),
             (None, Some(values)) => values.iter().any(|value| holds(Some(value))),
-            // No list can name a value with a comma.
+            // A comma stands for "any other value", because no value list can contain it.
             (None, None) => holds(None) || holds(Some(&",".into())),
         }
     };
@@ -118,7 +119,7 @@ impl Requirement {
         key
     }
 
-    /// Whether it is met if its label has this value.
+    /// Whether the requirement is met when its label has `value`, or is absent if `None`.
     fn admits(&self, value: Option<&String>) -> bool {
         match self {
             Requirement::In(_, values) => value.is_some_and(|value| values.contains(value)),
@@ -129,7 +130,7 @@ impl Requirement {
     }
 }
 
-/// The key and the values of `key OPERATOR (a,b)`.
+/// Parses `key OPERATOR (a,b)` into the key and the values.
 fn listed<'a>(text: &'a str, operator: &str) -> Option<(&'a str, Vec<String>)> {
     let (before, values) = text.strip_suffix(')')?.split_once('(')?;
     let key = before.trim_end().strip_suffix(operator)?.trim_end();

@@ -1,17 +1,18 @@
-//! Tasks with several containers.
+//! Multi-container tasks.
 //!
-//! The first container that is no init container is the *main* container. All others are its *companions*: they share its network,
-//! and the task's volumes. Init containers run first, one after the other, each to its end.
+//! The first container that is not an init container is the *main* container. All others, sidecars and init
+//! containers, are *secondary* containers: they share its network and the task's volumes. Init containers run
+//! first, one at a time, each to completion.
 
 use crate::assignment::TaskAssignment;
 use crate::spec::{Container, Port, Template, VolumeMount};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most containers one task may have.
+/// Maximum number of containers in a task.
 pub const CONTAINERS_MAX: usize = 16;
 
 impl Template {
-    /// All containers but the main one.
+    /// All containers except the main one: sidecars and init containers.
     pub fn companions(&self) -> impl Iterator<Item = &Container> {
         self.containers.iter().filter(|container| container.name != self.container().name)
     }
@@ -41,7 +42,7 @@ impl Template {
         self.containers.iter().flat_map(|container| &container.ports)
     }
 
-    /// The task's volumes. A volume that several containers mount comes once.
+    /// The task's volumes. A volume that several containers mount is returned once.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeMount> {
         let mut seen = BTreeSet::new();
         self.containers
@@ -55,7 +56,7 @@ impl Template {
         self.fields("ports", |container| &container.ports)
     }
 
-    /// The mounts of volumes in all containers, each with its path in the manifest.
+    /// The volume mounts of all containers, each with its path in the manifest.
     pub fn volume_fields(&self) -> impl Iterator<Item = (String, &VolumeMount)> {
         self.fields("volumes", |container| &container.volumes)
     }
@@ -75,7 +76,7 @@ impl Template {
 }
 
 impl TaskAssignment {
-    /// The task as if it had only this container of its template.
+    /// Returns the task's assignment reduced to one of its containers.
     #[must_use]
     pub fn with_only(&self, container: &Container) -> TaskAssignment {
         let is_main = container.name == self.template.container().name;

@@ -11,7 +11,7 @@ const NAMES: [&str; 31] = [
 ];
 const ALIASES: [(&str, i32); 5] = [("IOT", 6), ("CLD", 17), ("POLL", 29), ("RTMIN", RTMIN), ("RTMAX", RTMAX)];
 
-/// The number of a signal named `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3`.
+/// Parses a signal such as `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3` into its number.
 pub fn signal_number(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse::<i32>() {
         return (1..=RTMAX).contains(&number).then_some(number);

@@ -1,6 +1,7 @@
 //! What a workload runs, and how. [`crate::validate`] checks the values.
 //!
-//! The schedulers' log and snapshots hold these types as JSON. The names that users write are in `ctl/src/manifest`.
+//! The Raft log and its snapshots store these types as JSON. The field names that users write are defined in
+//! `ctl/src/manifest`.
 
 use crate::duration;
 use crate::health::{Health, Probe};
@@ -18,108 +19,110 @@ use std::time::Duration;
 
 pub use crate::selector::Labels;
 
-/// What a user wants to run, and how.
+/// The desired state of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadSpec {
-    /// How the workload's life goes.
     pub kind: WorkloadKind,
-    /// How many tasks. A job has as many as it has completions; a daemon has one on each node that fits.
+    /// The desired number of tasks. For a job this equals its completions; a daemon instead has one task on
+    /// each eligible node.
     pub replicas: u32,
     /// What each task runs.
     pub template: Template,
-    /// Whether and how its tasks move.
+    /// Whether and how the workload's tasks migrate.
     #[serde(default)]
     pub migration: MigrationPolicy,
-    /// What happens to a task whose node is lost, if the user has chosen it: see [`WorkloadSpec::node_loss`].
+    /// What happens to a task whose node is lost. See [`WorkloadSpec::node_loss`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_node_loss: Option<NodeLossPolicy>,
-    /// Checkpoints that are taken of its tasks by themselves.
+    /// Settings for automatic periodic checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<CheckpointPolicy>,
-    /// How its tasks are replaced by those of a new revision.
+    /// Rolling update settings.
     #[serde(default, skip_serializing_if = "UpdatePolicy::is_default")]
     pub update: UpdatePolicy,
-    /// How many tasks may be missing at a time because of something that can wait: drains, updates and rebalancing. `None`: any
-    /// number.
+    /// The disruption budget: how many tasks may be unavailable at once because of drains, updates and
+    /// rebalancing. `None` means no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<u32>,
-    /// How a job is done. Set for all jobs, and for nothing else.
+    /// Job settings. Set for `job` and `cron` workloads, and for no others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobPolicy>,
-    /// When a job runs again and again.
+    /// The schedule of a `cron` workload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cron: Option<CronPolicy>,
-    /// The workloads whose tasks may connect to its tasks. `None`: everybody may. See [`NetworkPolicy::NODES`].
+    /// The workloads whose tasks may connect to this workload. `None` allows all. See
+    /// [`NetworkPolicy::NODES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<WorkloadName>>,
-    /// Whom its tasks reach outside of the cluster.
+    /// Whether the tasks may connect to hosts outside the cluster.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub egress: Egress,
-    /// How a client's connections are shared out among its tasks.
+    /// How a client's connections are distributed over the tasks.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub session_affinity: SessionAffinity,
-    /// Whether connections go to its running tasks while none is ready. Otherwise they are refused.
+    /// Whether connections go to running tasks while no task is ready. Otherwise they are refused.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unready_fallback: bool,
-    /// Names that only its own tasks know. Each means a workload, a task or an IPv4 address.
+    /// Host aliases that only the workload's own tasks can resolve. Each maps to a workload, a task or an
+    /// IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_aliases: BTreeMap<String, String>,
-    /// Higher priorities are placed first, and preempt lower ones if no migration makes capacity.
+    /// Tasks with a higher priority are placed first, and preempt lower ones if no migration can free
+    /// capacity.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub priority: i32,
-    /// Lets CPU usage decide `replicas`.
+    /// Scales `replicas` by CPU usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaling: Option<Autoscaling>,
 }
 
-/// Who reaches a task, and whom it reaches. It can change while the task runs.
+/// A task's ingress and egress rules and host aliases. They can change while the task runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPolicy {
-    /// As in [`WorkloadSpec`].
+    /// The workloads whose tasks may connect. `None` allows all.
     pub allow_from: Option<BTreeSet<WorkloadName>>,
-    /// As in [`WorkloadSpec`].
     pub egress: Egress,
-    /// As in [`WorkloadSpec`].
+    /// Host aliases. Each maps to a workload, a task or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_aliases: BTreeMap<String, String>,
 }
 
 impl NetworkPolicy {
-    /// Stands for what runs on the nodes beside Dray, and for no workload.
+    /// The name in `allowFrom` that means host processes on the nodes, rather than a workload.
     pub const NODES: &str = "node";
 
-    /// Whether only a node with a packet filter can keep this policy.
+    /// Whether enforcing this policy requires a node with a firewall.
     pub fn needs_filter(&self) -> bool {
         self.allow_from.is_some() || self.egress != Egress::All
     }
 }
 
-/// Whom tasks reach outside of the cluster.
+/// Which hosts outside the cluster a task may connect to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Egress {
-    /// Whom their node reaches.
+    /// Allow every destination that the node can reach.
     #[default]
     All,
-    /// Nobody.
+    /// Block all traffic that leaves the cluster.
     None,
 }
 
-/// How the connections of a client are shared out among the tasks of a workload.
+/// How a client's connections are distributed over the tasks of a workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SessionAffinity {
-    /// By chance.
+    /// Each connection goes to a random task.
     #[default]
     None,
-    /// All go to the same task, as long as that one is ready.
+    /// All connections from one client go to the same task, as long as that task is ready.
     #[serde(rename = "clientIP")]
     ClientIp,
 }
 
 impl WorkloadSpec {
-    /// Who reaches its tasks, and whom they reach.
+    /// The network policy of the workload's tasks.
     pub fn network(&self) -> NetworkPolicy {
         NetworkPolicy {
             allow_from: self.allow_from.clone(),
@@ -128,7 +131,7 @@ impl WorkloadSpec {
         }
     }
 
-    /// The spec with the defaults that depend on its kind.
+    /// Fills in the defaults that depend on the workload's type.
     #[must_use]
     pub fn completed(mut self) -> WorkloadSpec {
         if !self.kind.ends() {
@@ -146,8 +149,8 @@ impl WorkloadSpec {
         self
     }
 
-    /// What happens to a task whose node is lost. Unless the user has chosen something else, a task waits for its node if its
-    /// data is only there; any other is started elsewhere, with the second copy of its volumes if it has any.
+    /// The effective node loss policy. By default, a task with unreplicated volumes waits for its node. Any
+    /// other task restarts elsewhere, on its volume replicas if it has any.
     pub fn node_loss(&self) -> NodeLossPolicy {
         if self.kind == WorkloadKind::Daemon {
             return NodeLossPolicy::Wait;
@@ -158,22 +161,22 @@ impl WorkloadSpec {
     }
 }
 
-/// How a workload's life goes.
+/// The type of a workload, which determines its lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WorkloadKind {
     /// Runs until deleted.
     Service,
-    /// Runs on each node that fits, until deleted. Its tasks don't move.
+    /// Runs one task on each eligible node until deleted. The tasks never migrate.
     Daemon,
-    /// Runs until it is done.
+    /// Runs to completion.
     Job,
-    /// A job that runs at the times of its schedule.
+    /// A job that runs on a schedule.
     Cron,
 }
 
 impl WorkloadKind {
-    /// Whether its tasks have an end.
+    /// Whether the workload's tasks run to completion.
     pub fn ends(self) -> bool {
         match self {
             WorkloadKind::Job | WorkloadKind::Cron => true,
@@ -182,16 +185,15 @@ impl WorkloadKind {
     }
 }
 
-/// What each task of a workload runs. A change of it makes a new revision.
+/// What each task of a workload runs. Changing the template creates a new revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Template {
-    /// The containers of each task. See [`crate::several`] for what several of them share.
+    /// The containers of each task. See [`crate::several`] for what they share.
     pub containers: Vec<Container>,
-    /// When a container that ended is started again.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// The signal that asks the container to end; the image's, or SIGTERM.
+    /// The signal that stops the container. Defaults to the image's stop signal, or SIGTERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
     /// How long after the stop signal the container is killed.
@@ -200,30 +202,30 @@ pub struct Template {
     /// Labels a node must carry.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub node_selector: Labels,
-    /// Which nodes, and which other workloads, the tasks are to run with.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub affinity: Affinity,
     /// The node labels over whose values the tasks are spread evenly.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topology_spread: Vec<TopologySpread>,
-    /// The taints that don't keep the tasks off a node.
+    /// The node taints that the tasks tolerate.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub tolerations: BTreeSet<String>,
-    /// What each task takes of its node's counted resources.
+    /// Counted node resources that each task reserves, such as `gpu`.
     #[serde(default, skip_serializing_if = "Counted::is_empty")]
     pub counted_resources: Counted,
-    /// Whether the containers see each other's processes.
+    /// Whether the containers share a PID namespace.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub share_process_namespace: bool,
 }
 
 impl Template {
-    /// Whether tasks of this template can keep running under another one: only limits and policies differ, or nothing.
+    /// Whether tasks of this template can switch to `new` without a restart, because at most limits and
+    /// policies differ.
     pub fn goes_on_as(&self, new: &Template) -> bool {
         self.adjusted(new) == *new
     }
 
-    /// The time between the stop signal and SIGKILL if the user doesn't choose one.
+    /// The default termination grace period between the stop signal and SIGKILL.
     pub fn default_termination_grace_period() -> Duration {
         Duration::from_secs(10)
     }
@@ -233,9 +235,9 @@ impl Template {
         self.containers.iter().any(|container| !container.volumes.is_empty())
     }
 
-    /// This template with those values of another one that can change while a task runs: the limits, the placement rules, how large its volumes are,
-    /// which ports lead to it, and what counts only when the task ends. Whether there are second copies is decided when a task begins: its node has to know
-    /// what becomes of the task when the node is lost.
+    /// Returns this template with those values from `to` that can change while a task runs: resources,
+    /// placement rules, volume sizes, ports, and the stop and restart settings. A volume's replica count is
+    /// fixed when the task starts, because the node must know what happens to the task on node loss.
     #[must_use]
     pub fn adjusted(&self, to: &Template) -> Template {
         let mut template = Template {
@@ -262,7 +264,7 @@ impl Template {
         template
     }
 
-    /// The main container: the first one that is no init container. Validation made sure that there is one.
+    /// The main container: the first one that is not an init container. Validation ensures that one exists.
     pub fn container(&self) -> &Container {
         self.containers.iter().find(|container| !container.is_init).unwrap_or(&self.containers[0])
     }
@@ -272,9 +274,9 @@ impl Template {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Container {
-    /// Names the container within the task.
+    /// Unique within the task.
     pub name: String,
-    /// An image's reference.
+    /// The image reference.
     pub image: String,
     /// Replaces the image's entrypoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -285,22 +287,21 @@ pub struct Container {
     /// Added to the image's environment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<EnvVar>,
-    /// What it listens on.
+    /// The ports that the container listens on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
-    /// Replaces the image's.
+    /// Overrides the image's working directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_dir: Option<String>,
     /// `uid`, `uid:gid` or a user name of the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// What it needs and what it may take.
     #[serde(default)]
     pub resources: Resources,
-    /// File systems of the task's own. They outlive the task, and move with it: see [`crate::volume`].
+    /// Persistent volumes, which outlive the task and migrate with it; see [`crate::volume`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeMount>,
-    /// Directories of the node that it sees.
+    /// Host directories that are mounted into the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_paths: Vec<HostPath>,
     /// The probe for both readiness and liveness. Defaults to the image's HEALTHCHECK.
@@ -324,10 +325,10 @@ pub struct Container {
     /// When the image is pulled from its registry.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub image_pull_policy: PullPolicy,
-    /// Whether the program's input stays open, for `attach`.
+    /// Whether the container's stdin stays open, for `attach`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub stdin: bool,
-    /// Whether the program has a terminal.
+    /// Whether the container gets a terminal.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub tty: bool,
     /// Per-process resource limits.
@@ -339,48 +340,47 @@ pub struct Container {
     /// Block I/O limits, applied to each of the container's volumes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub io_limits: IoLimits,
-    /// File systems in memory.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub tmpfs: Vec<Tmpfs>,
-    /// The privileges of the processes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub security_context: SecurityContext,
-    /// Secrets and configurations as files.
+    /// Secrets and configs that are mounted as files.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub files: Vec<File>,
 }
 
-/// What a container wants of a volume. [`crate::Volume`] is the volume itself.
+/// A container's request to mount a volume. [`crate::Volume`] is the volume itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeMount {
-    /// Names the volume within the task.
+    /// Identifies the volume within the task.
     pub name: String,
-    /// Where the container sees it.
     pub mount_path: String,
-    /// The size of its file system. A volume can grow, but not shrink.
+    /// The size of the volume's file system. A volume can grow, but not shrink.
     #[serde(default = "VolumeMount::default_size", skip_serializing_if = "VolumeMount::is_default_size")]
     pub size: MemoryBytes,
-    /// On how many nodes it is. The second copy is a little behind.
+    /// Number of nodes that store the volume. Replication is asynchronous, so the replica lags slightly.
     #[serde(
         default = "VolumeMount::default_replicas",
         skip_serializing_if = "VolumeMount::is_default_replicas"
     )]
     pub replicas: u32,
-    /// How long after one state the second copy gets the next.
+    /// Interval between the snapshots that are sent to the replica.
     #[serde(
         default = "VolumeMount::default_replication_interval",
         skip_serializing_if = "VolumeMount::is_default_replication_interval",
         with = "duration"
     )]
     pub replication_interval: Duration,
-    /// The most recent writes that an automatic failover may lose. See [`crate::replication::ReplicationPolicy`] for the default.
+    /// Maximum replication lag at which a failover is automatic. See
+    /// [`crate::replication::ReplicationPolicy`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
     pub max_lag: Option<Duration>,
-    /// How much of a node's disk capacity is set aside for the volume. Not set: its whole size.
+    /// How much of a node's disk capacity the volume reserves. Defaults to its full size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserve: Option<MemoryBytes>,
-    /// Whether an empty volume gets what the image has at its path, before the container starts.
+    /// Whether an empty volume is populated with the image's files at the mount path before the container
+    /// starts.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub from_image: bool,
     /// Whether this container may only read the volume.
@@ -389,22 +389,22 @@ pub struct VolumeMount {
 }
 
 impl VolumeMount {
-    /// The size of a volume if the user doesn't choose one. It takes only what is written to it from the disk.
+    /// The default volume size. Volumes are sparse, so only written data uses disk space.
     pub fn default_size() -> MemoryBytes {
         MemoryBytes(10 << 30)
     }
 
-    /// On how many nodes a volume is if the user doesn't choose a number.
+    /// The default number of nodes that store a volume.
     pub fn default_replicas() -> u32 {
         1
     }
 
-    /// How often the second copy gets a new state if the user doesn't choose a time.
+    /// The default replication interval.
     pub fn default_replication_interval() -> Duration {
         Duration::from_secs(60)
     }
 
-    /// What the volume counts for in a node's disk capacity, in bytes.
+    /// How much of a node's disk capacity the volume reserves, in bytes.
     pub fn reserved_bytes(&self) -> u64 {
         self.reserve.unwrap_or(self.size).0
     }
@@ -423,15 +423,14 @@ impl VolumeMount {
     }
 }
 
-/// A directory of the node that a container sees. An administrator has to offer it.
+/// A host directory that is mounted into a container. An administrator must allow it on the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HostPath {
     /// The directory on the node.
     pub path: String,
-    /// Where the container sees it.
+    /// The mount point in the container.
     pub mount_path: String,
-    /// Whether the container may only read it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
 }
@@ -439,12 +438,10 @@ pub struct HostPath {
 /// An environment variable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvVar {
-    /// Its name.
     pub name: String,
-    /// Its value.
     #[serde(default)]
     pub value: String,
-    /// The secret or configuration that has the value instead.
+    /// The secret or config that provides the value, instead of `value`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub source: Option<Source>,
 }
@@ -455,12 +452,12 @@ pub struct Port {
     /// Names the port within the container.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// 1 to 65535.
+    /// The port number, 1 to 65535.
     pub port: u16,
-    /// TCP unless said otherwise.
+    /// Defaults to TCP.
     #[serde(default)]
     pub protocol: Protocol,
-    /// The port of every node that leads to it.
+    /// The node port that forwards to this port on every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub publish: Option<u16>,
 }
@@ -469,43 +466,40 @@ pub struct Port {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// TCP.
     #[default]
     Tcp,
-    /// UDP.
     Udp,
 }
 
-/// What a container needs to be placed, and what it may take at most.
+/// A container's resource requests and limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
-    /// Counted when placing; a limit without a request counts as the request.
+    /// Resources that the scheduler reserves for placement. A missing request defaults to the limit.
     #[serde(default)]
     pub requests: Quantities,
-    /// Enforced by the kernel.
+    /// Limits that the kernel enforces.
     #[serde(default)]
     pub limits: Quantities,
 }
 
-/// When a container that ended is started again, and how soon.
+/// When an exited container is restarted, and with what back-off.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RestartPolicy {
-    /// When.
     pub mode: RestartMode,
-    /// The first wait; each further one is twice as long.
+    /// The delay before the first restart. It doubles with each further restart.
     #[serde(with = "duration")]
     pub backoff: Duration,
-    /// The longest wait.
+    /// The maximum delay between restarts.
     #[serde(with = "duration")]
     pub backoff_max: Duration,
-    /// How often it is started again at most, on one node. `None`: as often as it ends.
+    /// Maximum number of restarts on one node. `None` means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
 }
 
 impl RestartPolicy {
-    /// How often a job's container is started again if the user doesn't choose a number.
+    /// The default restart limit for a job's container.
     pub const RETRIES_OF_JOBS: u32 = 3;
 }
 
@@ -520,42 +514,38 @@ impl Default for RestartPolicy {
     }
 }
 
-/// When a container that ended is started again.
+/// When an exited container is restarted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RestartMode {
-    /// However it ended.
+    /// Restart regardless of the exit code.
     #[default]
     Always,
-    /// When it ended with an error.
+    /// Restart only if the container failed.
     OnFailure,
-    /// Never.
     Never,
 }
 
-/// Whether and how a workload's tasks move.
+/// Whether and how a workload's tasks migrate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct MigrationPolicy {
-    /// How.
     pub mode: MigrationMode,
-    /// How long a task may be frozen: it is frozen once less than that is
-    /// expected.
+    /// Target freeze time. The task is frozen once the estimated freeze time is below this budget.
     #[serde(with = "duration")]
     pub downtime_budget: Duration,
-    /// How long a migration may take, from its turn until the task is frozen.
+    /// Maximum time from when a migration leaves the queue until the task is frozen.
     #[serde(with = "duration")]
     pub timeout: Duration,
-    /// What happens when it takes longer.
+    /// What happens when `timeout` expires.
     pub on_timeout: OnTimeout,
-    /// Most bytes a second to send while the task runs; all there is if not
-    /// set.
+    /// Bandwidth limit while the task is running, in bytes per second. `None` means unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<MemoryBytes>,
     /// What is compared before a migration commits, or a restored checkpoint runs.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
-    /// Whether the balancer may migrate the tasks. Drains and `migrate` do in any case.
+    /// Whether the balancer may migrate the tasks. Does not affect drains and `migrate`.
     pub automatic: bool,
 }
 
@@ -564,8 +554,8 @@ impl Default for MigrationPolicy {
         MigrationPolicy {
             mode: MigrationMode::default(),
             downtime_budget: Duration::from_millis(100),
-            // The task runs meanwhile, so time costs little. One minute would be too short for what is worth moving: at
-            // 1 Gbit/s, ten minutes carry 64 GiB.
+            // The task keeps running during pre-copy, so a long timeout is cheap. One minute would be too
+            // short for large tasks: at 1 Gbit/s, 64 GiB take ten minutes.
             timeout: Duration::from_secs(600),
             on_timeout: OnTimeout::default(),
             bandwidth: None,
@@ -575,10 +565,9 @@ impl Default for MigrationPolicy {
     }
 }
 
-/// What one request to move a task wants otherwise than its workload's policy.
+/// Per-request overrides of a workload's migration policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationOverrides {
-    /// How.
     pub mode: Option<MigrationMode>,
     /// See [`MigrationPolicy::downtime_budget`].
     pub downtime_budget: Option<Duration>,
@@ -594,7 +583,7 @@ pub struct MigrationOverrides {
 }
 
 impl MigrationPolicy {
-    /// The policy with what one request wants otherwise. `never` stays.
+    /// Applies a request's overrides to the policy. The mode `never` cannot be overridden.
     #[must_use]
     pub fn with(&self, overrides: &MigrationOverrides) -> MigrationPolicy {
         let mode = match self.mode {
@@ -613,27 +602,26 @@ impl MigrationPolicy {
     }
 }
 
-/// How a task's state is carried over.
+/// How a migration transfers a task's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MigrationMode {
-    /// The best that both nodes can do.
+    /// Use the best mode that both nodes support.
     #[default]
     Auto,
-    /// Copy while it runs, freeze for the rest; not at all where the nodes
-    /// can't do that.
+    /// Copy while the task runs, then freeze it for the remainder. Fails if the nodes don't support pre-copy.
     PreCopy,
-    /// Freeze, copy everything, resume.
+    /// Freeze the task, copy everything, then resume it on the target.
     StopCopy,
-    /// Copy once while it runs, move it, and fetch the rest when it runs there.
-    /// A source that is lost before that takes the task's memory along.
+    /// Copy once while the task runs, resume it on the target, then fetch the remaining memory. If the source
+    /// is lost before that completes, the task's memory is lost.
     PostCopy,
-    /// Its tasks don't move; a drain leaves them on their node, and says so.
+    /// Never migrate the tasks. A drain leaves them on their node and reports them.
     Never,
 }
 
 impl MigrationMode {
-    /// Whether a task is copied while it runs.
+    /// Whether the mode copies memory while the task is still running.
     pub fn has_rounds(self) -> bool {
         match self {
             MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::PostCopy => true,
@@ -649,7 +637,8 @@ pub enum Verification {
     /// The kernel's state of the processes: credentials, mappings, descriptors, sockets and so on.
     #[default]
     State,
-    /// That state, and checksums of all memory, files and volumes. The freeze time grows with their size.
+    /// The process state, plus checksums of all memory, files and volumes. The freeze time grows with their
+    /// size.
     Contents,
 }
 
@@ -657,29 +646,29 @@ pub enum Verification {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnTimeout {
-    /// It is called off; the task goes on where it is.
+    /// Abort the migration. The task keeps running on the source.
     #[default]
     Cancel,
-    /// The task is frozen all the same, for as long as the rest takes.
+    /// Freeze the task anyway, for as long as the remaining transfer takes.
     Force,
-    /// The task moves, and the rest is fetched when it runs there: see
+    /// Resume the task on the target, and fetch the remaining memory afterwards; see
     /// [`MigrationMode::PostCopy`].
     PostCopy,
 }
 
-/// Checkpoints that are taken by themselves.
+/// Settings for automatic periodic checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CheckpointPolicy {
-    /// How long after one the next is taken, for each task.
+    /// Interval between checkpoints of each task.
     #[serde(with = "duration")]
     pub interval: Duration,
-    /// How many are kept of each task, the newest.
+    /// Number of most recent checkpoints to keep per task.
     pub keep: u32,
 }
 
 impl CheckpointPolicy {
-    /// How many checkpoints of each task are kept if the user doesn't choose a number.
+    /// The default number of checkpoints to keep per task.
     pub fn default_keep() -> u32 {
         3
     }
@@ -689,16 +678,16 @@ impl CheckpointPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeLossPolicy {
-    /// It is started anew on another node, with empty volumes.
+    /// Restart the task on another node, with its volume replicas or else with empty volumes.
     Restart,
-    /// It waits for its node to come back.
+    /// Wait for the task's node to come back.
     Wait,
-    /// It goes on from its last checkpoint on another node; it is started anew if there is none.
+    /// Restore the task from its last checkpoint on another node, or restart it if there is none.
     Restore,
 }
 
 impl NodeLossPolicy {
-    /// Whether the task may run elsewhere once its node is lost: then it runs under a lease.
+    /// Whether the task may run elsewhere once its node is lost, and therefore runs under a lease.
     pub fn is_leased(self) -> bool {
         match self {
             NodeLossPolicy::Restart | NodeLossPolicy::Restore => true,
@@ -708,7 +697,7 @@ impl NodeLossPolicy {
 }
 
 impl Container {
-    /// The sources of the container's variables and files.
+    /// The secret references in the container's environment variables and files.
     pub fn sources(&self) -> impl Iterator<Item = &Source> {
         let variables = self.env.iter().filter_map(|variable| variable.source.as_ref());
         variables.chain(self.files.iter().map(|file| &file.source))
@@ -716,12 +705,12 @@ impl Container {
 }
 
 impl Template {
-    /// The sources of the variables and files of all containers.
+    /// The secret references in the environment variables and files of all containers.
     pub fn sources(&self) -> impl Iterator<Item = &Source> {
         self.containers.iter().flat_map(Container::sources)
     }
 
-    /// The template with the pins that a function chooses.
+    /// Returns a copy of the template in which each secret reference has the pin that `pin` returns for it.
     #[must_use]
     pub fn with_pins(&self, pin: impl Fn(&Source, OnChange) -> Option<u64>) -> Template {
         let mut template = self.clone();
@@ -736,7 +725,8 @@ impl Template {
         template
     }
 
-    /// The template as a user writes it: it means the present values of its secrets.
+    /// Returns a copy of the template without secret pins, as a user writes it. It refers to the secrets'
+    /// current values.
     #[must_use]
     pub fn without_pins(&self) -> Template {
         self.with_pins(|_, _| None)

@@ -1,4 +1,4 @@
-//! Tasks: what the scheduler wants of each, and what its node says of it.
+//! Tasks: their desired state, set by the scheduler, and their observed state, reported by their node.
 
 use crate::address::Mac;
 use crate::balancer::MigrationRecord;
@@ -6,40 +6,42 @@ use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
 
-/// One placed instance of a workload's revision.
+/// One replica of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Workload and slot.
     pub id: TaskId,
-    /// The revision of the template it runs.
+    /// The revision of the template that the task runs.
     pub revision: u64,
-    /// Belongs to the task, not to a node, and moves with it.
+    /// The task's IP, which it keeps when it migrates.
     pub ip: Ipv4Addr,
     /// The owner: the only node that may run the task, at `epoch`.
     pub node: Option<NodeName>,
-    /// Fencing number of the owner's right.
+    /// The fencing epoch under which the owning node may run the task.
     pub epoch: Epoch,
-    /// Written by the planner.
+    /// Whether the task should run or stop. Written by the planner.
     pub desired: Desired,
-    /// Written by the owner's reports.
+    /// The task's status, written from the owning node's reports.
     pub observed: Observed,
     /// The migration that fences the task, if any.
     pub migration: Option<MigrationId>,
-    /// When its slot was created, in Unix milliseconds.
+    /// When the task's slot was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// What its container is made from at this epoch instead of the image, until it has run.
+    /// The checkpoint to restore the container from at this epoch, instead of starting the image. Cleared
+    /// once the task has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<CheckpointName>,
-    /// The checkpoint after which it was stopped: it isn't placed until one is restored.
+    /// The checkpoint after which the task was stopped. The task is not placed again until a checkpoint is
+    /// restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended: Option<CheckpointName>,
-    /// Whether a user wants its processes frozen. Written by that user, and cleared when this run of the container ends.
+    /// Whether a user has paused the task. Set by the user's request, and cleared when the current run of the
+    /// container ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// What its migrations have cost, for the balancer.
+    /// A summary of the task's past migrations, for the balancer.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub migration_record: MigrationRecord,
-    /// The node on which other tasks were preempted for this one, until it is placed.
+    /// The node on which other tasks were preempted for this one. Cleared once the task is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nominated_node: Option<NodeName>,
 }
@@ -50,7 +52,8 @@ impl Task {
         Mac::of(self.ip)
     }
 
-    /// Whether a pause of the task as it was `before` still holds: the same processes are still there, and are to stay.
+    /// Whether a pause of `before`, an earlier state of this task, still applies: the same processes still
+    /// exist and are meant to keep running.
     pub fn keeps_pause_of(&self, before: &Task) -> bool {
         let is_same_run = (self.epoch, self.observed.restarts) == (before.epoch, before.observed.restarts);
         is_same_run
@@ -59,63 +62,64 @@ impl Task {
     }
 }
 
-/// What the scheduler wants of a task.
+/// The state that the scheduler wants a task to be in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Desired {
-    /// Keep it running.
+    /// Keep the task running.
     Run,
-    /// End it, with grace, and forget it.
+    /// Stop the task gracefully, then remove it.
     Stop,
 }
 
-/// What is known of a task at its epoch.
+/// The observed state of a task at its current epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observed {
-    /// Where it stands.
     pub phase: TaskPhase,
-    /// Since when, in Unix milliseconds.
+    /// When the task entered its phase, in Unix milliseconds.
     pub since_ms: u64,
-    /// Why it isn't running or can't serve, for a person; empty when there is nothing to say.
+    /// Human-readable reason why the task is not running or not ready, or empty.
     pub message: String,
-    /// How often its container was started again on this placement.
+    /// Number of container restarts since the task was placed.
     pub restarts: u32,
-    /// How its container last ended.
+    /// How the task's container last exited.
     pub last_exit: Option<Exit>,
-    /// Whether it runs and can't serve: then `message` says why. Nobody says so before [`crate::health`] was known.
+    /// Whether the task is running but not ready; `message` gives the reason. See [`crate::health`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unready: bool,
-    /// Each container, if the task has several.
+    /// Per-container status, for multi-container tasks only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerStatus>,
-    /// Whether its node has frozen it because a user wants that. Then it is also unready.
+    /// Whether the node has frozen the task because a user paused it. A paused task is also unready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// When it last became ready, stopped to be, was started again or got another revision, by the schedulers' clock in Unix
-    /// milliseconds. Zero: before anybody noted that.
+    /// When the task last became ready or unready, restarted, or changed revision, in Unix milliseconds on
+    /// the schedulers' clock. Zero if no transition was recorded.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub turned_ms: u64,
-    /// What a move or a checkpoint does to the task at the moment.
+    /// How a migration or a checkpoint currently affects the task.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub motion: Motion,
-    /// When the task is started again, by its node's clock in Unix milliseconds. Zero: it doesn't wait for that.
+    /// When the task will be restarted, in Unix milliseconds on its node's clock. Zero if no restart is
+    /// pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub retry_ms: u64,
 }
 
-/// What a move or a checkpoint does to a running task. Users are told; nothing is decided by it.
+/// How a migration or a checkpoint currently affects a running task. For display only; no decision depends on
+/// it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Motion {
-    /// Nothing touches the task.
+    /// No migration or checkpoint is affecting the task.
     #[default]
     Free,
-    /// The task runs, is being copied, and may be frozen at any moment.
+    /// The task is running during pre-copy, and may be frozen at any moment.
     Copied,
-    /// The task stands still.
+    /// The task is frozen.
     Frozen,
 }
 
 impl Observed {
-    /// A task that no node has.
+    /// The status of a task that is not placed on any node.
     pub fn pending(since_ms: u64, message: impl Into<String>) -> Observed {
         Observed {
             phase: TaskPhase::Pending,
@@ -132,13 +136,13 @@ impl Observed {
         }
     }
 
-    /// Whether it runs and can serve.
+    /// Whether the task is running and ready to serve.
     pub fn is_ready(&self) -> bool {
         self.phase == TaskPhase::Running && !self.unready
     }
 }
 
-/// Where a task stands.
+/// The lifecycle phase of a task.
 ///
 /// ```text
 /// Pending -> Preparing -> Running <-> BackOff
@@ -147,58 +151,57 @@ impl Observed {
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TaskPhase {
-    /// Not placed.
+    /// The task is not placed on a node.
     Pending,
-    /// Its node fetches the image and sets the container up.
+    /// The node is fetching the image and setting up the container.
     Preparing,
-    /// Its container runs.
+    /// The task's container is running.
     Running,
-    /// Its container ended and will be started again.
+    /// The container has exited and is waiting to be restarted.
     BackOff,
-    /// Its container was asked to end.
+    /// The container was asked to stop.
     Stopping,
-    /// Its container ended and won't be started again.
+    /// The container has exited and will not be restarted.
     Exited,
-    /// It can't be started; the message says why. Tried again with back-off.
+    /// The task failed to start, and is retried with back-off. The status message gives the reason.
     Failed,
-    /// Nothing is left of it on its node.
+    /// The task has been removed from its node.
     Stopped,
-    /// Its node is lost.
+    /// The task's node is lost.
     Unknown,
 }
 
-/// How a container ended.
+/// How a container exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     /// The exit code, or 128 + the signal's number.
     pub code: i32,
-    /// The signal that ended it, or zero.
+    /// The signal that terminated the container, or zero.
     pub signal: i32,
-    /// Whether the kernel killed it for want of memory.
+    /// Whether the kernel's OOM killer terminated the container.
     pub oom_killed: bool,
-    /// Whether that was because the node ran out of memory, and not for the container's own limit.
+    /// Whether the OOM kill happened because the node ran out of memory, not because of the container's own
+    /// limit.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub node_oom: bool,
-    /// When, in Unix milliseconds.
+    /// When the container exited, in Unix milliseconds.
     pub at_ms: u64,
 }
 
 impl Exit {
-    /// Whether it ended of itself and well.
+    /// Whether the container exited with code 0.
     pub fn success(&self) -> bool {
         self.code == 0
     }
 }
 
-/// What a node says of one of several containers.
+/// The status of one container in a multi-container task, as its node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerStatus {
-    /// The container's name.
     pub name: String,
-    /// Whether its program runs.
     pub running: bool,
-    /// Whether it runs and can serve.
+    /// Whether the container is running and ready to serve.
     pub ready: bool,
-    /// How it last ended.
+    /// How the container last exited.
     pub last_exit: Option<Exit>,
 }

@@ -1,4 +1,4 @@
-//! How a workload's tasks are replaced by those of a new revision, and what is remembered of each revision.
+//! Rolling updates and revision history.
 
 use crate::duration;
 use crate::ids::TaskId;
@@ -6,21 +6,21 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How many revisions of a workload are remembered.
+/// Number of revisions kept in a workload's history.
 pub const REVISIONS_KEPT: usize = 10;
 
-/// How a workload's tasks are replaced by those of a new revision.
+/// Rolling update settings: how a workload's tasks are replaced with those of a new revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct UpdatePolicy {
-    /// Whether an old task ends before or after a new one is ready.
     pub order: Order,
-    /// How many tasks may be missing at a time because of the update; with [`Order::StartFirst`], how many more there are.
+    /// How many tasks the update may make unavailable at once. With [`Order::StartFirst`], the number of
+    /// surge tasks instead.
     pub parallelism: u32,
-    /// How long a new task must have been ready, without a restart, before the next one is replaced.
+    /// How long a new task must stay ready, without a restart, before the next one is replaced.
     #[serde(with = "duration")]
     pub min_ready: Duration,
-    /// How long a new task may take to be ready.
+    /// How long a new task may take to become ready.
     #[serde(with = "duration")]
     pub progress_deadline: Duration,
     /// What happens if a new task fails.
@@ -40,20 +40,20 @@ impl Default for UpdatePolicy {
 }
 
 impl UpdatePolicy {
-    /// Whether the user chose nothing.
+    /// Whether all update settings have their default values.
     pub fn is_default(&self) -> bool {
         *self == UpdatePolicy::default()
     }
 }
 
-/// Whether an old task ends before or after a new one is ready.
+/// Whether a rolling update stops an old task before or after its replacement is ready.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Order {
-    /// A task ends, and is started anew in its place.
+    /// Stop the old task, then start its replacement in the same slot.
     #[default]
     StopFirst,
-    /// The workload has more tasks as long as the update goes on.
+    /// Run surge tasks in addition to the replicas for the duration of the update.
     StartFirst,
 }
 
@@ -61,77 +61,77 @@ pub enum Order {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnFailure {
-    /// The revision before comes back.
+    /// Roll back to the previous revision.
     #[default]
     Rollback,
-    /// Nothing more is replaced until a user says what to do.
+    /// Pause the update until a user intervenes.
     Pause,
 }
 
-/// An update that is under way.
+/// The state of a rolling update in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rollout {
-    /// The revision that comes back if the new one fails. `None`: none that has worked.
+    /// The revision to roll back to if the update fails. `None` if no revision has worked yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<u64>,
-    /// When it began, or was last let go on, by the schedulers' clock in Unix milliseconds. What failed before doesn't count.
+    /// When the update started or was last resumed, in Unix milliseconds on the schedulers' clock. Earlier
+    /// failures are ignored.
     pub since_ms: u64,
-    /// Whether nothing is replaced until a user says so.
+    /// Whether the update is paused until a user resumes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// How many tasks there are beside the replicas as long as it goes on.
+    /// Number of surge tasks that run in addition to the replicas during the update.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub extra: u32,
 }
 
-/// What is remembered of one revision of a workload's template.
+/// The history entry for one revision of a workload's template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Revision {
-    /// When it was made, in Unix milliseconds.
+    /// When the revision was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// What made it.
     pub origin: Origin,
-    /// Its image, as the user wrote it.
+    /// The main container's image, as the user wrote it.
     pub image: String,
-    /// The images of the containers beside the main one, as the user wrote them, by the containers' names.
+    /// Images of all other containers, as the user wrote them, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub companion_images: BTreeMap<String, String>,
-    /// Why it was given up.
+    /// Why the rollout of this revision failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
 }
 
-/// What made a revision.
+/// What created a revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Origin {
     /// A user changed the template.
     Apply,
-    /// A user had all tasks replaced.
+    /// A user requested a rolling restart.
     Restart,
-    /// A user went back to an earlier revision.
+    /// A user rolled back to an earlier revision.
     Undo {
-        /// Which.
+        /// The revision that the user rolled back to.
         to: u64,
     },
-    /// An update failed, and the revision before came back.
+    /// An update failed and was rolled back automatically.
     Rollback {
-        /// Which.
+        /// The revision that the workload was rolled back to.
         to: u64,
     },
 }
 
-/// Why a revision was given up.
+/// The task failure that caused a rollout or a job run to fail.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Failure {
     /// The task that failed.
     pub task: TaskId,
-    /// How, for a person.
+    /// Human-readable reason for the task's failure.
     pub why: String,
-    /// The last lines that the task has printed, if they could be read.
+    /// The task's last log lines, if they could be read.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub said: String,
 }

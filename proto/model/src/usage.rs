@@ -1,15 +1,17 @@
-//! What tasks use, as agents measure it, and three hours of history for each. Usage never enters the log.
+//! Resource usage of tasks as agents measure it, with three hours of history per task. Usage is never written
+//! to the Raft log.
 //!
-//! The leader and each agent keep the same [`History`] of a task, so that a new leader can get it back.
+//! The leader and the agent both keep a task's [`History`], so that a new leader can recover it from the
+//! agent.
 
 use crate::ids::TaskId;
 use crate::resources::Amounts;
 use std::collections::BTreeMap;
 
-/// How often an agent reports usage, in milliseconds. It reports more often while memory is short.
+/// Interval between an agent's usage reports, in milliseconds. Agents report more often while memory is low.
 pub const REPORT_INTERVAL_MS: u64 = 10_000;
 
-/// One minute, and the slot that is running.
+/// Number of ten-second buckets: one minute, plus the current bucket.
 const FINE_SLOTS: usize = 7;
 const FINE_SLOT_MS: u64 = REPORT_INTERVAL_MS;
 const COARSE_SLOTS: usize = 36;
@@ -22,42 +24,43 @@ pub const SAMPLES: usize = 2 + COARSE_SLOTS;
 /// CPU demand over time in cores, newest first: two half minutes, then three hours in steps of five minutes.
 pub type Series = [f32; SAMPLES];
 
-/// From this share of its CPUs on, a node is saturated: its tasks may want more than they get.
+/// The CPU utilization at which a node counts as saturated, so its tasks may demand more than they get.
 pub const SATURATED: f32 = 0.95;
-/// From this pressure on, a task waits for a CPU.
+/// The CPU pressure at which a task counts as waiting for CPU.
 const WAITING_PERMILLE: u32 = 100;
-/// A task that waits on a saturated node wants more than it gets. Nothing tells how much. A larger guess makes noise
-/// around the knee cause migrations.
+/// Estimated ratio of demand to usage for a task that waits for CPU on a saturated node. The real demand
+/// can't be measured. With a larger factor, noise near saturation would trigger migrations.
 pub const UNMET_DEMAND: f32 = 1.05;
 
-/// What one task has used since its node's last report.
+/// One task's resource usage since its node's last report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TaskUsage {
-    /// Thousandths of a CPU.
+    /// CPU usage in millicores.
     pub cpu_millis: u64,
-    /// The share of the time in which it waited for a CPU (PSI "some"). `None`: the kernel doesn't tell.
+    /// Share of time in which the task was stalled on CPU (PSI "some"). `None` if the kernel does not report
+    /// it.
     pub cpu_pressure_permille: Option<u32>,
-    /// The share of the time in which it waited for memory.
+    /// Share of time in which the task was stalled on memory.
     pub memory_pressure_permille: Option<u32>,
-    /// Whether it runs at its own CPU limit. No other node would give it more.
+    /// Whether the task runs at its own CPU limit, so that no other node would give it more.
     pub is_at_limit: bool,
-    /// Memory without inactive page cache, as `kubectl top` shows it.
+    /// Memory usage excluding inactive page cache, as `kubectl top` shows it.
     pub working_set_bytes: u64,
-    /// Memory without any page cache: what the kernel can only free by killing.
+    /// Memory usage excluding all page cache. The kernel can free this memory only by killing processes.
     pub unreclaimable_bytes: u64,
 }
 
-/// What a node's tasks, and everything else on it, have used since its last report.
+/// Resource usage of a node's tasks and other processes since its last report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeUsage {
     /// The tasks that have run for the whole interval.
     pub tasks: BTreeMap<TaskId, TaskUsage>,
-    /// What other processes take of the capacity that the node offers.
+    /// How much of the node's capacity is used by processes outside of tasks.
     pub other: TaskUsage,
 }
 
 impl NodeUsage {
-    /// Scales down what is more than the node has.
+    /// Scales the usage down proportionally where its total exceeds the node's capacity.
     pub fn clamp(&mut self, capacity: Amounts) {
         self.clamp_field(capacity.cpu_millis, |usage| &mut usage.cpu_millis);
         self.clamp_field(capacity.memory_bytes, |usage| &mut usage.working_set_bytes);
@@ -72,7 +75,7 @@ impl NodeUsage {
         }
     }
 
-    /// The CPU and the memory of everything on the node.
+    /// Total CPU and memory usage of the node.
     pub fn total(&self) -> TaskUsage {
         let sum = |of: fn(&TaskUsage) -> u64| {
             self.tasks.values().map(of).fold(of(&self.other), u64::saturating_add)
@@ -92,17 +95,16 @@ impl NodeUsage {
     }
 }
 
-/// The histories of one node's tasks, and of everything else on it.
+/// The usage histories of one node's tasks and of its other processes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UsageHistories {
-    /// By task.
     pub tasks: BTreeMap<TaskId, History>,
     /// The history of [`NodeUsage::other`].
     pub other: Option<History>,
 }
 
 impl UsageHistories {
-    /// The last samples, as a report.
+    /// The latest sample of each history, as a usage report.
     pub fn last(&self) -> NodeUsage {
         let tasks = self.tasks.iter().map(|(task, history)| (task.clone(), history.last));
         NodeUsage {
@@ -111,7 +113,7 @@ impl UsageHistories {
         }
     }
 
-    /// Adds a node's report.
+    /// Adds a node's usage report to the histories.
     pub fn record(&mut self, usage: &NodeUsage, capacity: Amounts, now_ms: u64) {
         let is_saturated = usage.is_saturated(capacity);
         for (task, used) in &usage.tasks {
@@ -125,14 +127,15 @@ impl UsageHistories {
 /// One task's usage over the last three hours.
 #[derive(Debug, Clone, PartialEq)]
 pub struct History {
-    /// Demand in cores, newest first. Slots are aligned to the wall clock, so that tasks' slots can be added.
+    /// CPU demand in cores, newest first. Buckets are aligned to the wall clock, so that those of different
+    /// tasks can be summed.
     fine: [f32; FINE_SLOTS],
     coarse: [f32; COARSE_SLOTS],
     /// The time of the last sample, in Unix milliseconds.
     at_ms: u64,
     /// How much time the history covers.
     pub span_ms: u64,
-    /// The last sample.
+    /// The most recent usage sample.
     pub last: TaskUsage,
     /// How fast `unreclaimable_bytes` grew before the last sample.
     pub growth_bytes_per_s: u64,
@@ -142,12 +145,13 @@ pub struct History {
 }
 
 impl History {
-    /// An empty history, for a first sample at this time.
+    /// Creates an empty history whose first sample will be recorded at `now_ms`.
     pub fn before(now_ms: u64) -> History {
         History::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
     }
 
-    /// A history that another daemon has kept, as [`History::slots`] gives it. Missing slots are zero.
+    /// Rebuilds a history from the buckets that another daemon exported with [`History::slots`]. Missing
+    /// buckets are zero.
     pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> History {
         let cores = |at: usize| cpu_millis.get(at).map_or(0.0, |millis| *millis as f32 / 1000.0);
         History {
@@ -162,20 +166,20 @@ impl History {
         }
     }
 
-    /// All slots, in thousandths of a CPU.
+    /// The CPU demand in all buckets of the history, in millicores.
     pub fn slots(&self) -> Vec<u32> {
         let millis = |cores: &f32| u32::try_from(millis(*cores)).unwrap_or(u32::MAX);
         self.fine.iter().chain(&self.coarse).map(millis).collect()
     }
 
-    /// Cuts down what a task can't have wanted on a node of this size.
+    /// Caps the history at what a task can plausibly demand on a node with this capacity.
     pub fn clamp(&mut self, capacity: Amounts) {
         let most = UNMET_DEMAND * capacity.cpu_millis as f32 / 1000.0;
         self.fine.iter_mut().chain(&mut self.coarse).for_each(|cores| *cores = cores.min(most));
         self.peak_bytes = self.peak_bytes.min(capacity.memory_bytes);
     }
 
-    /// Adds what the task has used since the last sample. `is_saturated` is [`NodeUsage::is_saturated`].
+    /// Records the task's usage since the last sample. `is_saturated` is [`NodeUsage::is_saturated`].
     pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
         let waits = usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
         let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND } else { 1.0 };
@@ -193,7 +197,7 @@ impl History {
         (self.at_ms, self.span_ms, self.last) = (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
     }
 
-    /// Demand over time, as of now. The time before the history's start is taken to be like its mean.
+    /// CPU demand over time, as of `now_ms`. The time before the history starts is filled with the mean.
     pub fn series(&self, now_ms: u64) -> Series {
         let known = self.known_slots();
         let (mean_cores, missed) = (mean(known), slots_between(self.at_ms.saturating_sub(1), now_ms));
@@ -204,18 +208,19 @@ impl History {
         series
     }
 
-    /// The mean of the last half minute before the last sample, or of the one before that.
+    /// Mean CPU demand in the half minute before the last sample (`nth` = 0), or in the half minute before
+    /// that (`nth` = 1).
     fn half_minute(&self, nth: usize) -> f32 {
-        // The part of the running slot that is still to come is filled in from the slot before; see `fill`.
+        // The remainder of the current bucket is filled in from the previous bucket; see `fill`.
         let ahead = (self.at_ms.next_multiple_of(FINE_SLOT_MS) - self.at_ms) as f32 / FINE_SLOT_MS as f32;
         let (slots, overlap) = (&self.fine[3 * nth..], self.fine[if nth == 0 { 1 } else { 3 }]);
         ((slots[0] + slots[1] + slots[2] + ahead * (slots[3] - overlap)) / 3.0).max(0.0)
     }
 
-    /// The demand that nine tenths of all five-minute periods stayed within, in thousandths of a CPU.
+    /// The 90th percentile of CPU demand over the five-minute buckets, in millicores.
     pub fn usual_peak_millis(&self) -> u64 {
         let mut known = self.known_slots().to_vec();
-        // The oldest slot is incomplete.
+        // The oldest bucket is incomplete.
         known.truncate(known.len().max(2) - 1);
         known.sort_by(f32::total_cmp);
         millis(known[known.len() * 9 / 10])
@@ -227,13 +232,13 @@ impl History {
     }
 }
 
-/// Cores as thousandths of a CPU.
+/// Converts cores to millicores.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub fn millis(cores: f32) -> u64 {
     (cores * 1000.0).round() as u64
 }
 
-/// How many coarse slots start after `from_ms` and before `to_ms`.
+/// Number of five-minute buckets that start after `from_ms` and before `to_ms`.
 fn slots_between(from_ms: u64, to_ms: u64) -> usize {
     let count = (to_ms.saturating_sub(1) / COARSE_SLOT_MS).saturating_sub(from_ms / COARSE_SLOT_MS);
     usize::try_from(count).unwrap_or(usize::MAX).min(COARSE_SLOTS)
@@ -243,8 +248,9 @@ fn mean(values: &[f32]) -> f32 {
     values.iter().sum::<f32>() / values.len() as f32
 }
 
-/// Records a value for a period. A new slot starts out like the one before it, and is the exact mean when its time is over. So a
-/// short spike at the start of a slot weighs no more than one at its end.
+/// Records `value` in the buckets that `period` covers. A new bucket starts as a copy of the previous one,
+/// and holds the exact mean once it is complete. A short spike therefore weighs the same at the start of a
+/// bucket as at its end.
 fn fill(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f32) {
     let mut at_ms = period.start.max(period.end.saturating_sub(slot_ms * (slots.len() as u64 + 1)));
     while at_ms < period.end {
@@ -289,7 +295,7 @@ mod tests {
         history.record(using(0), false, 300_000);
         history.record(using(3000), false, 310_000);
         assert_eq!(newest(&history, 310_000), [1000, 0, 100, 0, 50]);
-        // Samples aren't aligned with the slots.
+        // Samples aren't aligned with the buckets.
         for (now_ms, cpu_millis) in [(401_000, 0), (411_000, 3000)] {
             history.record(using(cpu_millis), false, now_ms);
         }

@@ -1,5 +1,5 @@
-//! Checks the meaning of a spec, field by field. Every violation names the
-//! field as the user wrote it and says what to do.
+//! Semantic validation of workload specs. Every violation names the field by its manifest path, and explains
+//! how to fix it.
 
 mod health;
 mod kinds;
@@ -22,29 +22,29 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Most replicas one workload may have.
+/// Maximum number of replicas of a workload.
 pub const REPLICAS_MAX: u32 = 10_000;
-/// Most processor one container may ask for, in thousandths.
+/// Maximum CPU request or limit of a container, in millicores.
 pub const CPU_MAX: u64 = 1_024_000;
-/// Least and most memory one container may have, in bytes.
+/// Minimum memory request or limit of a container, in bytes.
 pub const MEMORY_MIN: u64 = 4 << 20;
-/// See [`MEMORY_MIN`].
+/// Maximum memory request or limit of a container, in bytes.
 pub const MEMORY_MAX: u64 = 64 << 40;
-/// Most processes one container may have.
+/// Maximum PID request or limit of a container.
 pub const PIDS_MAX: u64 = 4_194_304;
 
-/// Most checkpoints that a policy may keep of one task.
+/// Maximum number of checkpoints that a policy may keep per task.
 pub const CHECKPOINTS_MAX: u32 = 100;
 
-/// Least bandwidth a migration may be limited to, in bytes a second.
+/// Lowest allowed bandwidth limit for a migration, in bytes per second.
 pub const BANDWIDTH_MIN: u64 = 1 << 20;
 
-/// A field whose value can't be used.
+/// A validation error for one field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
-    /// The path, for instance `spec.template.containers[0].image`.
+    /// The field's path, such as `spec.template.containers[0].image`.
     pub field: String,
-    /// What is wrong and what to do.
+    /// What is wrong with the value, and how to fix it.
     pub problem: String,
 }
 
@@ -54,7 +54,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Collects violations under a path.
+/// Collects the violations found during validation.
 #[derive(Default)]
 struct Findings(Vec<Violation>);
 
@@ -66,20 +66,20 @@ impl Findings {
     }
 }
 
-/// Everything wrong with a workload; empty when it may be applied.
+/// Validates a workload. Returns no violations if it may be applied.
 pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Violation> {
     let mut found = Findings::default();
-    // Task ids append a dash and up to ten digits, and are host names.
+    // Task ids append a dash and up to ten digits, and must be valid host names.
     found.check(
         is_label(name) && name.len() <= 52,
         "metadata.name",
-        format!("{name:?}: use 1 to 52 of a-z, 0-9 and '-', beginning and ending with a letter or digit"),
+        format!("invalid name {name:?}: must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit"),
     );
     check_labels(&mut found, "metadata.labels", labels);
     found.check(
         spec.replicas <= REPLICAS_MAX,
         "spec.replicas",
-        format!("{} is more than {REPLICAS_MAX}", spec.replicas),
+        format!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas),
     );
     check_policy(&mut found, "spec.migration.", &spec.migration);
     check_checkpoints(&mut found, spec);
@@ -96,9 +96,9 @@ fn check_hosts(found: &mut Findings, spec: &WorkloadSpec) {
     for (name, meaning) in &spec.host_aliases {
         let field = format!("spec.hostAliases.{name}");
         let is_name = name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
-        found.check(is_name, &field, format!("{name:?} is no host name: use a-z, 0-9, '-', '_' and '.'"));
+        found.check(is_name, &field, format!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"));
         let is_known = is_label(meaning) || meaning.parse::<std::net::Ipv4Addr>().is_ok();
-        found.check(is_known, &field, format!("{meaning:?}: name a workload, a task or an IPv4 address"));
+        found.check(is_known, &field, format!("{meaning:?} must be a workload, a task or an IPv4 address"));
     }
 }
 
@@ -107,14 +107,14 @@ fn check_update(found: &mut Findings, policy: UpdatePolicy) {
     found.check(
         (1..=REPLICAS_MAX).contains(&policy.parallelism),
         "spec.update.parallelism",
-        format!("{}: use 1 to {REPLICAS_MAX}", policy.parallelism),
+        format!("{} is out of range: use 1 to {REPLICAS_MAX}", policy.parallelism),
     );
     check_duration(found, "spec.update.minReady", policy.min_ready, Duration::ZERO, 3600 * second);
     check_duration(found, "spec.update.progressDeadline", policy.progress_deadline, second, 86_400 * second);
     found.check(
         policy.min_ready < policy.progress_deadline,
         "spec.update.minReady",
-        format!("is not less than the deadline of {}", humantime::format_duration(policy.progress_deadline)),
+        format!("must be less than progressDeadline ({})", humantime::format_duration(policy.progress_deadline)),
     );
 }
 
@@ -125,13 +125,12 @@ fn check_checkpoints(found: &mut Findings, spec: &WorkloadSpec) {
         found.check(
             (1..=CHECKPOINTS_MAX).contains(&policy.keep),
             "spec.checkpoint.keep",
-            format!("{}: use 1 to {CHECKPOINTS_MAX}", policy.keep),
+            format!("{} is out of range: use 1 to {CHECKPOINTS_MAX}", policy.keep),
         );
     }
 }
 
-/// Everything wrong with how a task is to be moved; `prefix` is put before
-/// the names of the fields.
+/// Validates a migration policy. `prefix` is prepended to the field names.
 pub fn policy_violations(prefix: &str, policy: &MigrationPolicy) -> Vec<Violation> {
     let mut found = Findings::default();
     check_policy(&mut found, prefix, policy);
@@ -147,7 +146,7 @@ fn check_policy(found: &mut Findings, prefix: &str, policy: &MigrationPolicy) {
         budget < timeout,
         format!("{prefix}downtimeBudget"),
         format!(
-            "{} is not less than the timeout of {}",
+            "{} must be less than the timeout ({})",
             humantime::format_duration(budget),
             humantime::format_duration(timeout)
         ),
@@ -156,7 +155,7 @@ fn check_policy(found: &mut Findings, prefix: &str, policy: &MigrationPolicy) {
         found.check(
             bandwidth.0 >= BANDWIDTH_MIN,
             format!("{prefix}bandwidth"),
-            format!("{bandwidth} a second is too little: use 1Mi or more"),
+            format!("{bandwidth} per second is too low: must be at least 1Mi"),
         );
     }
 }
@@ -184,7 +183,7 @@ fn check_template(found: &mut Findings, template: &Template) {
         found.check(
             signal_number(signal).is_some(),
             "spec.template.stopSignal",
-            format!("{signal:?} is not a signal: write SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64"),
+            format!("invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64"),
         );
     }
     check_labels(found, "spec.template.nodeSelector", &template.node_selector);
@@ -197,12 +196,12 @@ fn check_container(found: &mut Findings, path: &str, container: &Container) {
     found.check(
         is_label(&container.name),
         format!("{path}.name"),
-        format!("{:?}: use 1 to 63 of a-z, 0-9 and '-'", container.name),
+        format!("invalid name {:?}: must be 1 to 63 characters of a-z, 0-9 and '-'", container.name),
     );
     found.check(
         is_reference(&container.image),
         format!("{path}.image"),
-        format!("{:?} is not an image reference: write name:tag", container.image),
+        format!("invalid image reference {:?}: expected name:tag", container.image),
     );
     for (field, texts) in [("command", &container.command), ("args", &container.args)] {
         for (i, text) in texts.iter().enumerate() {
@@ -212,7 +211,7 @@ fn check_container(found: &mut Findings, path: &str, container: &Container) {
     found.check(
         container.command.first().is_none_or(|word| !word.is_empty()),
         format!("{path}.command[0]"),
-        "is empty",
+        "must not be empty",
     );
     check_env(found, path, container);
     check_ports(found, path, container);
@@ -231,11 +230,11 @@ fn check_container(found: &mut Findings, path: &str, container: &Container) {
     secrets::check_sources(found, path, container);
 }
 
-/// The smallest volume. An ext4 file system needs some room for itself.
+/// Minimum volume size. An ext4 file system needs space for its own metadata.
 const VOLUME_BYTES_MIN: u64 = 16 << 20;
-/// How often a second copy can get a new state.
+/// Valid range of a volume's replication interval.
 const COPY_EVERY: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(86_400);
-/// The largest volume.
+/// Maximum volume size.
 const VOLUME_BYTES_MAX: u64 = 64 << 40;
 
 fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
@@ -245,7 +244,7 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
         found.check(
             is_label(name),
             format!("{field}.name"),
-            format!("{name:?}: use 1 to 63 of a-z, 0-9 and '-'"),
+            format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'"),
         );
         let twice = before.iter().any(|other| other.name == *name);
         found.check(!twice, format!("{field}.name"), format!("{name:?} is listed twice"));
@@ -256,7 +255,7 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
         found.check(
             (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size),
             format!("{field}.size"),
-            format!("{} is not between 16Mi and 64Ti", volume.size),
+            format!("{} is out of range: use 16Mi to 64Ti", volume.size),
         );
         found.check(
             (1..=2).contains(&volume.replicas),
@@ -266,12 +265,12 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
         found.check(
             COPY_EVERY.contains(&volume.replication_interval),
             format!("{field}.replicationInterval"),
-            format!("{} is not between 5s and 1day", humantime::format_duration(volume.replication_interval)),
+            format!("{} is out of range: use 5s to 1day", humantime::format_duration(volume.replication_interval)),
         );
         found.check(
             volume.max_lag.is_none() || volume.replicas > 1,
             format!("{field}.maxLag"),
-            "applies to a replica only: add `replicas: 2`",
+            "applies only to replicated volumes: set `replicas: 2`",
         );
         found.check(
             volume.max_lag.is_none_or(|max_lag| max_lag > volume.replication_interval),
@@ -284,10 +283,10 @@ fn check_volumes(found: &mut Findings, path: &str, container: &Container) {
         found.check(
             (1..=size).contains(&volume.reserved_bytes()) || volume.reserve.is_none(),
             format!("{field}.reserve"),
-            format!("must be more than 0, and at most the size ({})", volume.size),
+            format!("must be greater than 0 and at most the volume's size ({})", volume.size),
         );
         let clash = before.iter().find(|other| is_within(&other.mount_path, &volume.mount_path));
-        let problem = clash.map(|other| format!("one of it and {:?} lies in the other", other.mount_path));
+        let problem = clash.map(|other| format!("overlaps with the mount at {:?}", other.mount_path));
         found.check(clash.is_none(), format!("{field}.mountPath"), problem.unwrap_or_default());
     }
 }
@@ -303,13 +302,13 @@ fn check_host_paths(found: &mut Findings, path: &str, container: &Container) {
             }
         }
         let clash = mounted.iter().find(|other| is_within(other, &wanted.mount_path));
-        let problem = clash.map(|other| format!("one of it and {other:?} lies in the other"));
+        let problem = clash.map(|other| format!("overlaps with the mount at {other:?}"));
         found.check(clash.is_none(), format!("{field}.mountPath"), problem.unwrap_or_default());
         mounted.push(&wanted.mount_path);
     }
 }
 
-/// What the runtime mounts itself.
+/// Paths that the container runtime mounts itself.
 const RESERVED: [&str; 3] = ["/proc", "/sys", "/dev"];
 
 fn mount_path_problem(path: &str) -> Option<String> {
@@ -317,13 +316,13 @@ fn mount_path_problem(path: &str) -> Option<String> {
         return Some(format!("{path:?} is not an absolute path"));
     };
     if below.split('/').any(|part| matches!(part, "" | "." | "..") || part.contains('\0')) {
-        return Some(format!("{path:?}: write a path below / without empty parts, '.' and '..'"));
+        return Some(format!("invalid path {path:?}: must be below / and have no empty, '.' or '..' components"));
     }
     let reserved = RESERVED.iter().find(|reserved| is_within(reserved, path));
-    reserved.map(|reserved| format!("{path:?}: {reserved} is the runtime's"))
+    reserved.map(|reserved| format!("invalid path {path:?}: {reserved} is reserved by the container runtime"))
 }
 
-/// Whether one of two paths lies in the other.
+/// Whether two paths are equal, or one is nested in the other.
 fn is_within(one: &str, other: &str) -> bool {
     let (short, long) = if one.len() < other.len() { (one, other) } else { (other, one) };
     long.strip_prefix(short).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -336,7 +335,7 @@ fn check_env(found: &mut Findings, path: &str, container: &Container) {
         found.check(
             named,
             format!("{path}.env[{i}].name"),
-            format!("{:?} can't name an environment variable", var.name),
+            format!("invalid environment variable name {:?}", var.name),
         );
         found.check(!var.value.contains('\0'), format!("{path}.env[{i}].value"), "contains a NUL byte");
         found.check(
@@ -350,7 +349,7 @@ fn check_env(found: &mut Findings, path: &str, container: &Container) {
 fn check_ports(found: &mut Findings, path: &str, container: &Container) {
     let mut seen = std::collections::BTreeSet::new();
     for (i, port) in container.ports.iter().enumerate() {
-        found.check(port.port > 0, format!("{path}.ports[{i}].port"), "0 is not a port");
+        found.check(port.port > 0, format!("{path}.ports[{i}].port"), "must be between 1 and 65535");
         let twice = !seen.insert((port.port, port.protocol == crate::spec::Protocol::Tcp));
         found.check(!twice, format!("{path}.ports[{i}].port"), format!("{} is listed twice", port.port));
         if let Some(publish) = port.publish {
@@ -358,13 +357,13 @@ fn check_ports(found: &mut Findings, path: &str, container: &Container) {
             let twice =
                 before.iter().any(|other| (other.publish, other.protocol) == (port.publish, port.protocol));
             let field = format!("{path}.ports[{i}].publish");
-            found.check(publish > 0, &field, "0 is not a port");
+            found.check(publish > 0, &field, "must be between 1 and 65535");
             found.check(!twice, &field, format!("{publish} is listed twice"));
         }
         found.check(
             port.name.is_empty() || is_label(&port.name),
             format!("{path}.ports[{i}].name"),
-            format!("{:?}: use 1 to 63 of a-z, 0-9 and '-'", port.name),
+            format!("invalid name {:?}: must be 1 to 63 characters of a-z, 0-9 and '-'", port.name),
         );
     }
 }
@@ -383,7 +382,7 @@ fn check_resources(found: &mut Findings, path: &str, container: &Container) {
         found.check(
             most == 0 || asked <= most,
             format!("{path}.resources.requests.{name}"),
-            format!("is more than limits.{name}"),
+            format!("must not exceed limits.{name}"),
         );
     }
 }
@@ -425,7 +424,7 @@ fn check_duration(found: &mut Findings, field: &str, value: Duration, least: Dur
     );
 }
 
-/// Everything that is wrong with the labels of a node.
+/// Validates the labels of a node.
 pub fn label_violations(labels: &Labels) -> Vec<Violation> {
     let mut found = Findings::default();
     check_labels(&mut found, "labels", labels);
@@ -437,12 +436,12 @@ fn check_labels(found: &mut Findings, path: &str, labels: &Labels) {
         found.check(
             is_label_key(key),
             format!("{path}.{key}"),
-            "a label's name is up to 63 of a-z, A-Z, 0-9, '-', '_' and '.', after an optional prefix and '/'",
+            "label name must be 1 to 63 characters of a-z, A-Z, 0-9, '-', '_' and '.', after an optional prefix and '/'",
         );
         found.check(
             value.len() <= 63 && value.bytes().all(is_label_byte),
             format!("{path}.{key}"),
-            format!("{value:?}: a label's value is up to 63 of a-z, A-Z, 0-9, '-', '_' and '.'"),
+            format!("invalid label value {value:?}: must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'"),
         );
     }
 }
@@ -451,7 +450,7 @@ fn is_label_byte(b: u8) -> bool {
     b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')
 }
 
-/// Whether a text can name a label, a taint or a counted resource.
+/// Whether `key` is a valid name for a label, a taint or a counted resource.
 pub fn is_label_key(key: &str) -> bool {
     let part = |text: &str, max| (1..=max).contains(&text.len()) && text.bytes().all(is_label_byte);
     match key.split_once('/') {
@@ -460,10 +459,10 @@ pub fn is_label_key(key: &str) -> bool {
     }
 }
 
-/// The longest name, tag and digest.
+/// Maximum length of an image reference with name, tag and digest.
 const REFERENCE_MAX: usize = 255 + ":".len() + 128 + "@sha256:".len() + 64;
 
-/// Whether a text may name an image. The image store parses it in full.
+/// Whether `text` looks like an image reference. The image store does the full parsing.
 fn is_reference(text: &str) -> bool {
     let byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'/' | b':' | b'@');
     (1..=REFERENCE_MAX).contains(&text.len())
@@ -620,7 +619,7 @@ mod tests {
         ]);
     }
 
-    /// Makes each edit to a spec, which must be wrong in the field then.
+    /// Applies each edit to a valid spec, and asserts that the given field is then reported.
     fn check(table: Vec<(&str, Edit)>) {
         for (field, edit) in table {
             let found = spec(edit).unwrap();

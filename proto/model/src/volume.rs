@@ -1,41 +1,43 @@
-//! Volumes: what tasks must not lose.
+//! Persistent volumes.
 //!
-//! A volume belongs to one slot of a workload, such as `db-0/data`, and not to a task or a revision. It is there before the
-//! task runs and after the task has gone. The node that has it is the only one where the task can be started.
+//! A volume, such as `db-0/data`, belongs to a slot of a workload, not to a task or a revision. It exists
+//! before the task starts and after the task is gone. The task can only start on the node that stores the
+//! volume.
 
 use crate::ids::{Epoch, IdError, MigrationId, NodeName, TaskId, is_label};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// `<task>/<name>`, for instance `db-0/data`. A volume that was left behind has a number behind its name: `db-0/data.1`.
+/// A volume's id, `<task>/<name>`, such as `db-0/data`. A volume that is detached from its slot has a numeric
+/// suffix: `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeId {
-    /// The slot that it belongs to, named like the slot's task.
+    /// The slot that owns the volume, identified by the slot's task id.
     pub task: TaskId,
-    /// Its name in the workload's template.
+    /// The volume's name in the workload's template.
     pub name: String,
 }
 
 impl VolumeId {
-    /// The name that a volume gets when its slot goes on without it.
+    /// The id that the volume gets when it is detached, which happens when its slot continues without it.
     #[must_use]
     pub fn left_behind(&self, number: u32) -> VolumeId {
         VolumeId { task: self.task.clone(), name: format!("{}.{number}", self.base_name()) }
     }
 
-    /// The name without the number of a volume that was left behind.
+    /// The volume's name without the numeric suffix of a detached volume.
     pub fn base_name(&self) -> &str {
         self.name.split_once('.').map_or(&self.name, |(name, _)| name)
     }
 
-    /// The number of a volume that was left behind. Volumes that were left behind together have the same number.
+    /// The numeric suffix of a detached volume. Volumes that were detached together have the same suffix.
     pub fn number(&self) -> Option<&str> {
         self.name.split_once('.').map(|(_, number)| number)
     }
 
-    /// Whether the slot goes on without this volume.
+    /// Whether the volume is detached, so that its slot no longer uses it.
     pub fn is_left_behind(&self) -> bool {
         self.name.contains('.')
     }
@@ -73,53 +75,53 @@ impl From<VolumeId> for String {
     }
 }
 
-/// The name of the directory with a volume on a node's disk, for instance `db-0.data.1766289600123@3`.
+/// The name of a volume's directory on a node's disk, such as `db-0.data.1766289600123@3`.
 ///
-/// No two volumes of any cluster have the same, and neither do two copies of one volume: behind the `@` stands the epoch or
-/// the migration by which the copy came to its node. So an order to remove a directory can't hit another one that came later.
+/// The name is unique across clusters, and across the copies of one volume: the part after `@` is the epoch
+/// or the migration that brought the copy to its node. A request to delete a directory therefore can't hit
+/// one that was created later.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeDir(String);
 
 impl VolumeDir {
-    /// The directory of a volume that is made at a time, in Unix milliseconds, for a task's epoch.
+    /// The directory of a volume that is created at the given time, in Unix milliseconds, for a task's epoch.
     pub fn new(volume: &VolumeId, made_ms: u64, epoch: Epoch) -> VolumeDir {
         VolumeDir(format!("{}.{}.{made_ms}@{epoch}", volume.task, volume.name))
     }
 
-    /// The directory on the target of a migration.
+    /// The volume's directory on the target of a migration.
     #[must_use]
     pub fn moved(&self, migration: MigrationId) -> VolumeDir {
         let volume = self.0.split('@').next().unwrap_or_default();
         VolumeDir(format!("{volume}@{migration}"))
     }
 
-    /// The directory of a second copy that an entry of the log asks for.
+    /// The directory of the volume replica that the log entry with index `entry` creates.
     #[must_use]
     pub fn copied(&self, entry: u64) -> VolumeDir {
         let volume = self.0.split('@').next().unwrap_or_default();
         VolumeDir(format!("{volume}@c-{entry}"))
     }
 
-    /// The directory of a volume that a user imports; the number is another one each time.
+    /// The directory of an imported volume. `number` must be different for each import.
     #[must_use]
     pub fn imported(&self, number: u64) -> VolumeDir {
         let volume = self.0.split('@').next().unwrap_or_default();
         VolumeDir(format!("{volume}@i-{number}"))
     }
 
-    /// The volume that this directory was made for. The volume may have had other names since.
+    /// The id of the volume that this directory was created for. The volume may have been renamed since.
     pub fn first_id(&self) -> Option<VolumeId> {
         let mut parts = self.0.split('.');
         format!("{}/{}", parts.next()?, parts.next()?).parse().ok()
     }
 
-    /// Whether a user has imported this copy, and it was never moved since.
+    /// Whether the directory was created by an import, and the volume has not moved since.
     pub fn is_imported(&self) -> bool {
         self.0.contains("@i-")
     }
 
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -157,23 +159,22 @@ impl From<VolumeDir> for String {
     }
 }
 
-/// A volume as the cluster keeps it.
+/// A volume as it is stored in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// Its name.
     pub id: VolumeId,
-    /// The node that has it.
+    /// The node that stores the volume.
     pub node: NodeName,
-    /// Where it is on that node's disk.
+    /// The volume's directory on its node.
     pub dir: VolumeDir,
-    /// The size of its file system, in bytes.
+    /// The size of the volume's file system, in bytes.
     pub size_bytes: u64,
-    /// When it was first made, in Unix milliseconds.
+    /// When the volume was first created, in Unix milliseconds.
     pub created_ms: u64,
-    /// Whether a container may have written to it. If its node can't find it then, the node doesn't make an empty one
-    /// in its place.
+    /// Whether a container may have written to the volume. If such a volume is missing, its node does not
+    /// create an empty replacement.
     pub used: bool,
-    /// The second copy, if one is wanted and a node was found for it.
+    /// The volume's replica, if replication is enabled and a node was found for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<VolumeCopy>,
     /// The last complete replica, while `copy` is still being created on another node. It receives no more snapshots.
@@ -182,9 +183,9 @@ pub struct Volume {
     /// Why the replica is behind or missing. Cleared by the next snapshot that arrives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_error: Option<String>,
-    /// Rises each time a task is placed on the volume, and so may write to it.
+    /// Incremented each time a task that may write to the volume is placed.
     pub generation: u64,
-    /// What the volume counts for in the disk capacity of each node that holds it, in bytes.
+    /// How much disk capacity the volume reserves on each node that stores it, in bytes.
     pub reserved_bytes: u64,
     /// The node that a user has asked to move the volume to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -195,7 +196,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// A volume without replicas, whose whole size is reserved, and to which nothing has been written.
+    /// Creates an unused volume without replicas that reserves its full size.
     pub fn new(id: VolumeId, node: NodeName, dir: VolumeDir, size_bytes: u64, created_ms: u64) -> Volume {
         Volume {
             id,
@@ -214,20 +215,21 @@ impl Volume {
         }
     }
 
-    /// The current replica and the retired one, as far as they exist.
+    /// The current replica and the retired one, if they exist.
     pub fn replicas(&self) -> impl Iterator<Item = &VolumeCopy> {
         self.copy.iter().chain(&self.retired_replica)
     }
 }
 
-/// A second copy of a volume. It always is a whole state: one that a power cut could have left.
+/// A replica of a volume on another node. It is always crash-consistent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeCopy {
-    /// The node that keeps it.
+    /// The node that stores the replica.
     pub node: NodeName,
-    /// Where it is on that node's disk.
+    /// The replica's directory on its node.
     pub dir: VolumeDir,
-    /// Of when it is, in Unix milliseconds by the clock of the node with the volume. There is nothing yet if not set.
+    /// When the replica's latest snapshot was taken, in Unix milliseconds on the clock of the volume's node.
+    /// `None` before the first snapshot.
     pub at_ms: Option<u64>,
     /// Whether the replica has every write: its snapshot was taken after the last task had stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -240,9 +242,9 @@ pub const PROJECT_LABEL: &str = "compose";
 /// A complete volume or replica, as an agent finds it on its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredVolume {
-    /// The size of its file system.
+    /// The size of the volume's file system.
     pub size_bytes: u64,
-    /// When it was last written, in Unix milliseconds by its node's clock.
+    /// Time of the last write, in Unix milliseconds on the node's clock.
     pub modified_ms: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Workloads as the cluster keeps them.
+//! Workloads as they are stored in the replicated state.
 
 use crate::ids::{NodeName, WorkloadName};
 use crate::job::Run;
@@ -9,48 +9,47 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// What a user asked for, and where that request stands.
+/// A workload's spec, together with its rollout and job status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workload {
-    /// Its name.
     pub name: WorkloadName,
-    /// For selecting.
     pub labels: Labels,
-    /// What the user wants, with every default filled in.
+    /// The desired state, with all defaults filled in.
     pub spec: WorkloadSpec,
-    /// Grows by one with each change of the template, with each restart, and with each run of a job, from one.
+    /// Starts at 1, and is incremented by each template change, rolling restart and job run.
     pub revision: u64,
-    /// Changes with every write.
+    /// Changes with every write. Used for optimistic concurrency.
     pub etag: String,
-    /// When it was first applied, in Unix milliseconds.
+    /// When the workload was first applied, in Unix milliseconds.
     pub created_ms: u64,
-    /// Whether it goes away once its tasks have ended.
+    /// Whether the workload is being deleted. It is removed once its tasks have stopped.
     pub deleting: bool,
-    /// Whether its volumes go with it.
+    /// Whether the workload's volumes are deleted with it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub discards_volumes: bool,
-    /// The update that is under way.
+    /// The rolling update in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<Rollout>,
-    /// The latest revisions, by number. Empty before the first update.
+    /// The most recent revisions, by number. Empty before the first update.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub revisions: BTreeMap<u64, Revision>,
-    /// The node of each slot of a daemon.
+    /// For a daemon: the node that each slot is pinned to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub seats: BTreeMap<u32, NodeName>,
-    /// The latest runs of a job, by revision.
+    /// The most recent runs of a job, by revision.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<u64, Run>,
-    /// Until when the schedule was seen to, in Unix milliseconds: every run that was due by then has begun, or was left out.
+    /// The time up to which the cron schedule has been processed, in Unix milliseconds. Every run due by then
+    /// was started or skipped.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub scheduled_ms: u64,
-    /// Stands for all of its tasks that are ready. Jobs have none.
+    /// The service IP, which load-balances over the ready tasks. Jobs have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_ip: Option<Ipv4Addr>,
 }
 
 impl Workload {
-    /// The slots in which it wants a task, in their order. It wants none while it is being deleted.
+    /// The slots that should have a task, in order. Empty while the workload is being deleted.
     pub fn slots(&self) -> Vec<u32> {
         if self.deleting {
             return Vec::new();
@@ -63,7 +62,7 @@ impl Workload {
         }
     }
 
-    /// How many tasks it wants.
+    /// The desired number of tasks.
     pub fn wanted(&self) -> u32 {
         if self.deleting {
             return 0;
@@ -76,7 +75,7 @@ impl Workload {
         }
     }
 
-    /// Whether it wants a task in this slot.
+    /// Whether the workload should have a task in `slot`.
     pub fn wants(&self, slot: u32) -> bool {
         match self.spec.kind {
             WorkloadKind::Daemon => !self.deleting && self.seats.contains_key(&slot),
@@ -84,22 +83,22 @@ impl Workload {
         }
     }
 
-    /// How many tasks it has beside its replicas as long as an update goes on.
+    /// Number of surge tasks that run in addition to the replicas during a rolling update.
     pub fn extra(&self) -> u32 {
         self.rollout.filter(|_| self.spec.replicas > 0).map_or(0, |rollout| rollout.extra)
     }
 
-    /// The last run of a job. A `cron` workload may have had none.
+    /// The latest run of a job. A `cron` workload may not have run yet.
     pub fn run(&self) -> Option<&Run> {
         self.runs.get(&self.revision)
     }
 
-    /// Whether it is a job with a run that hasn't ended.
+    /// Whether the workload is a job with an unfinished run.
     pub fn is_at_work(&self) -> bool {
         self.run().is_some_and(|run| run.ended_ms.is_none())
     }
 
-    /// Whether it is a job whose last run has ended. Its tasks that have ended are kept, for their logs.
+    /// Whether the workload is a job whose last run has finished. Its exited tasks are kept for their logs.
     pub fn is_over(&self) -> bool {
         self.spec.kind.ends() && !self.deleting && !self.is_at_work()
     }

@@ -1,4 +1,4 @@
-//! What schedulers and agents tell each other.
+//! Conversions for the messages between schedulers and agents.
 
 use super::checkpoint::optional;
 use super::{Invalid, each, enumerated, parsed, required, template_from_wire};
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// The longest reference or digest of an image, in bytes.
+/// Maximum length of an image reference or digest, in bytes.
 const IMAGE_NAME_MAX: usize = 512;
 
 impl From<LogPosition> for wire::LogPosition {
@@ -63,7 +63,7 @@ impl TryFrom<wire::TaskAssignment> for TaskAssignment {
     fn try_from(t: wire::TaskAssignment) -> Result<Self, Invalid> {
         let template = template_from_wire(required(t.template, "template")?)?;
         if template.containers.is_empty() {
-            return Err(Invalid::field("template.containers", "is empty"));
+            return Err(Invalid::field("template.containers", "must not be empty"));
         }
         let images = t.companion_images.into_iter().map(|(name, image)| Ok((name, image.try_into()?)));
         Ok(TaskAssignment {
@@ -114,12 +114,12 @@ fn duty((dir, duty): (VolumeDir, VolumeDuty)) -> wire::VolumeDuty {
 
 fn duties(duties: Vec<wire::VolumeDuty>) -> Result<Vec<(VolumeDir, VolumeDuty)>, Invalid> {
     let duty = |said: wire::VolumeDuty| {
-        let duty = match required(said.duty, "volumes.duty")? {
+        let duty = match required(said.duty, "volumes.action")? {
             Duty::Discard(_) => VolumeDuty::Discard,
             Duty::Send(send) => VolumeDuty::Send {
                 node: parsed(&send.node, "volumes.node")?,
                 to: parsed(&send.to, "volumes.to")?,
-                copy: parsed(&send.copy, "volumes.copy")?,
+                copy: parsed(&send.copy, "volumes.replica_dir")?,
                 every_ms: send.interval_ms,
                 group: parsed(&send.group, "volumes.group")?,
                 generation: send.generation,
@@ -221,7 +221,7 @@ impl TryFrom<wire::Assignment> for Assignment {
     }
 }
 
-/// The changed and the removed entries of one map of a diff.
+/// Splits one map of an assignment diff into changed entries and removed keys.
 fn split<K: ToString, V>(changes: BTreeMap<K, Option<V>>) -> (Vec<(K, V)>, Vec<String>) {
     let mut changed = Vec::new();
     let mut removed = Vec::new();
@@ -234,7 +234,7 @@ fn split<K: ToString, V>(changes: BTreeMap<K, Option<V>>) -> (Vec<(K, V)>, Vec<S
     (changed, removed)
 }
 
-/// The reverse of [`split`].
+/// Merges changed entries and removed keys into one map of an assignment diff. The inverse of [`split`].
 fn join<K, V>(
     changed: Vec<(K, V)>,
     removed: &[String],
@@ -365,7 +365,7 @@ impl TryFrom<wire::ContainerStatus> for ContainerStatus {
     type Error = Invalid;
     fn try_from(c: wire::ContainerStatus) -> Result<Self, Invalid> {
         if !dray_model::ids::is_label(&c.name) {
-            return Err(Invalid::field("containers", "has a name that no container can have"));
+            return Err(Invalid::field("containers", "contains an invalid container name"));
         }
         Ok(ContainerStatus {
             name: c.name,
@@ -391,11 +391,11 @@ impl TryFrom<wire::CopyReport> for CopyReport {
     type Error = Invalid;
     fn try_from(r: wire::CopyReport) -> Result<Self, Invalid> {
         use wire::copy_report::Outcome;
-        let outcome = match required(r.outcome, "copies.outcome")? {
+        let outcome = match required(r.outcome, "replicas.outcome")? {
             Outcome::AtMs(at_ms) => ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation },
             Outcome::Failure(reason) => ReplicationOutcome::Failed { reason },
         };
-        Ok(CopyReport { dir: parsed(&r.dir, "copies.dir")?, outcome })
+        Ok(CopyReport { dir: parsed(&r.dir, "replicas.dir")?, outcome })
     }
 }
 
@@ -416,7 +416,7 @@ impl TryFrom<wire::ImageReport> for ImageReport {
         let is_name =
             |text: &str| text.len() <= IMAGE_NAME_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_name(&r.reference) || !is_name(&r.digest) {
-            return Err(Invalid::field("images", "has a name that no image can have"));
+            return Err(Invalid::field("images", "contains an invalid image reference or digest"));
         }
         Ok(ImageReport {
             reference: r.reference,

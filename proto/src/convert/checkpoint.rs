@@ -1,4 +1,4 @@
-//! Checkpoints, as users, schedulers and agents see them.
+//! Conversions for checkpoints, and for their assignments and reports.
 
 use super::{Invalid, enumeration, parsed, required};
 use crate::v1 as wire;
@@ -42,7 +42,7 @@ impl TryFrom<wire::CheckpointSubject> for Subject {
     }
 }
 
-/// A text that may be empty.
+/// Parses an optional string field. An empty string becomes `None`.
 pub(super) fn optional<T>(text: &str, field: &str) -> Result<Option<T>, Invalid>
 where
     T: std::str::FromStr,
@@ -129,11 +129,11 @@ impl From<CheckpointAssignment> for wire::CheckpointAssignment {
 impl TryFrom<wire::CheckpointAssignment> for CheckpointAssignment {
     type Error = Invalid;
     fn try_from(c: wire::CheckpointAssignment) -> Result<Self, Invalid> {
-        let duty = match required(c.duty, "duty")? {
+        let duty = match required(c.duty, "action")? {
             WireDuty::Take(take) => Duty::Take {
                 epoch: Epoch(take.epoch),
                 leave_running: take.leave_running,
-                terms: required(take.terms, "take.terms")?.try_into()?,
+                terms: required(take.terms, "take.params")?.try_into()?,
                 deadline_ms: take.deadline_ms,
             },
             WireDuty::Keep(file) => Duty::Keep { file: file.into() },
@@ -166,7 +166,7 @@ impl From<CheckpointReport> for wire::CheckpointReport {
 impl TryFrom<wire::CheckpointReport> for CheckpointReport {
     type Error = Invalid;
     fn try_from(r: wire::CheckpointReport) -> Result<Self, Invalid> {
-        let news = match required(r.news, "news")? {
+        let news = match required(r.news, "event")? {
             WireNews::Taken(taken) => CheckpointNews::Taken {
                 file: required(taken.file, "taken.file")?.into(),
                 figures: taken.figures.unwrap_or_default().into(),

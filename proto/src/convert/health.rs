@@ -1,4 +1,4 @@
-//! Probes of containers. A time that is zero on the wire takes its default.
+//! Conversions for container probes. A zero interval or timeout on the wire means the default.
 
 use super::Invalid;
 use super::spec::{duration, millis};
@@ -25,7 +25,7 @@ impl TryFrom<wire::Health> for Health {
             Some(wire::health::Health::Probe(probe)) => Ok(Health::Probe(probe.try_into()?)),
             None => Err(Invalid::field(
                 "spec.template.containers[0].healthcheck",
-                "asks for nothing that is known here",
+                "has a missing or unsupported probe type",
             )),
         }
     }
@@ -70,7 +70,7 @@ impl TryFrom<wire::Probe> for Probe {
             Some(Asked::Exec(exec)) => Check::Exec { command: exec.command },
             Some(Asked::Grpc(grpc)) => Check::Grpc { port: port(grpc.port)?, service: grpc.service },
             None => {
-                let problem = "asks for nothing that is known here";
+                let problem = "has a missing or unsupported probe type";
                 return Err(Invalid::field("spec.template.containers[0].healthcheck", problem));
             }
         };
@@ -90,6 +90,6 @@ impl TryFrom<wire::Probe> for Probe {
 
 fn port(number: u32) -> Result<u16, Invalid> {
     let invalid =
-        |_| Invalid::field("spec.template.containers[0].healthcheck", format!("{number} is not a port"));
+        |_| Invalid::field("spec.template.containers[0].healthcheck", format!("invalid port {number}"));
     u16::try_from(number).map_err(invalid)
 }

@@ -1,4 +1,4 @@
-//! Jobs, their schedules and their runs.
+//! Conversions for jobs, their schedules and their runs.
 
 use super::Invalid;
 use super::spec::{defaulting, duration, enumerated, millis};

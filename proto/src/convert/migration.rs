@@ -1,5 +1,4 @@
-//! Migrations: the record, how it is done, what it costs, and what the agents
-//! say of it.
+//! Conversions for migrations: the record, parameters, statistics and agent reports.
 
 use super::{Invalid, each, enumerated, enumeration, known, parsed, required};
 use crate::v1 as wire;
@@ -39,16 +38,16 @@ impl From<Terms> for wire::MigrationTerms {
 impl TryFrom<wire::MigrationTerms> for Terms {
     type Error = Invalid;
     fn try_from(terms: wire::MigrationTerms) -> Result<Self, Invalid> {
-        let mode: wire::MigrationMode = known(terms.mode, "terms.mode")?;
-        let on_timeout: wire::OnTimeout = known(terms.on_timeout, "terms.on_timeout")?;
+        let mode: wire::MigrationMode = known(terms.mode, "params.mode")?;
+        let on_timeout: wire::OnTimeout = known(terms.on_timeout, "params.on_timeout")?;
         Ok(Terms {
             mode: MigrationMode::try_from(mode)?,
-            engine: enumerated::<wire::Engine, _>(terms.engine, "terms.engine")?,
+            engine: enumerated::<wire::Engine, _>(terms.engine, "params.engine")?,
             downtime_budget_ms: terms.downtime_budget_ms,
             timeout_ms: terms.timeout_ms,
             on_timeout: OnTimeout::try_from(on_timeout)?,
             bandwidth_bytes_per_s: Some(terms.bandwidth_bytes_per_s).filter(|bytes| *bytes > 0),
-            verify: enumerated::<wire::Verification, _>(terms.verify, "terms.verify")?,
+            verify: enumerated::<wire::Verification, _>(terms.verify, "params.verify")?,
         })
     }
 }
@@ -80,7 +79,7 @@ impl TryFrom<wire::MigrationAssignment> for MigrationAssignment {
             task: required(m.task, "task")?.try_into()?,
             peer: parsed(&m.peer, "peer")?,
             peer_address: parsed(&m.peer_address, "peer_address")?,
-            terms: required(m.terms, "terms")?.try_into()?,
+            terms: required(m.terms, "params")?.try_into()?,
             freeze: enumerated::<wire::Freeze, _>(m.freeze, "freeze")?,
             peer_lost: m.peer_lost,
             deadline_ms: Some(m.deadline_ms).filter(|ms| *ms > 0),
@@ -191,7 +190,7 @@ impl From<PhaseTime> for wire::PhaseTime {
     }
 }
 
-/// How it goes now is not in the record; the caller adds it.
+/// Leaves `progress` unset, because the migration record does not contain it. The caller fills it in.
 impl From<Migration> for wire::Migration {
     fn from(m: Migration) -> Self {
         wire::Migration {
@@ -237,7 +236,7 @@ fn milestone_to_wire(milestone: Milestone) -> (wire::Milestone, String) {
 
 fn milestone_from_wire(number: i32, failure: String) -> Result<Milestone, Invalid> {
     match known::<wire::Milestone>(number, "milestone")? {
-        wire::Milestone::Unspecified => Err(Invalid::field("milestone", "is missing")),
+        wire::Milestone::Unspecified => Err(Invalid::field("milestone", "is required")),
         wire::Milestone::Prepared => Ok(Milestone::Prepared),
         wire::Milestone::PreCopy => Ok(Milestone::PreCopy),
         wire::Milestone::Converged => Ok(Milestone::Converged),

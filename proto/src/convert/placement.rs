@@ -1,4 +1,4 @@
-//! Placement rules, autoscaling and the balancer's settings.
+//! Conversions for placement rules, autoscaling and the balancer's settings.
 
 use super::spec::millis;
 use super::{Invalid, enumeration, parsed};

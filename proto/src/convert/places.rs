@@ -1,4 +1,4 @@
-//! What nodes and schedulers tell each other of where addresses are.
+//! Conversions for endpoint subscriptions, endpoint updates and the catalog.
 
 use super::checkpoint::optional;
 use super::{Invalid, parsed};
@@ -27,8 +27,8 @@ impl TryFrom<wire::FollowRequest> for Wish {
     type Error = Invalid;
     fn try_from(request: wire::FollowRequest) -> Result<Self, Invalid> {
         Ok(Wish {
-            follow: addresses(&request.follow, "follow")?,
-            leave: addresses(&request.leave, "leave")?,
+            follow: addresses(&request.follow, "subscribe")?,
+            leave: addresses(&request.leave, "unsubscribe")?,
             seen: request.seen.map(Into::into),
             accept_old: request.accept_old,
             catalog: request.catalog,
@@ -179,6 +179,6 @@ mod tests {
         };
         assert_eq!(Wish::try_from(wire::FollowRequest::from(wish.clone())), Ok(wish));
         let wrong = wire::FollowRequest { follow: vec!["redis-0".into()], ..Default::default() };
-        assert!(Wish::try_from(wrong).unwrap_err().to_string().contains("follow"));
+        assert!(Wish::try_from(wrong).unwrap_err().to_string().contains("subscribe"));
     }
 }

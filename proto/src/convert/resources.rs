@@ -1,4 +1,4 @@
-//! Tasks, nodes, migrations, images and events, as users see them.
+//! Conversions for tasks, nodes, images and events.
 
 use super::{Invalid, enumeration, parsed};
 use crate::v1 as wire;
@@ -79,7 +79,8 @@ impl From<wire::Exit> for Exit {
     }
 }
 
-/// Labels, image and what a daemon is belong to the workload; the caller adds them.
+/// Leaves the fields that come from the workload or the node unset, such as labels and image. The caller
+/// fills them in.
 impl From<Task> for wire::Task {
     fn from(task: Task) -> Self {
         wire::Task {
@@ -116,7 +117,7 @@ impl From<Task> for wire::Task {
     }
 }
 
-/// What is used of the node is derived from the tasks; the caller adds it.
+/// Leaves the node's resource usage unset, because it is derived from the tasks. The caller fills it in.
 impl From<Node> for wire::Node {
     fn from(node: Node) -> Self {
         wire::Node {
@@ -164,7 +165,7 @@ impl From<Capabilities> for wire::Capabilities {
     }
 }
 
-/// An engine that this program doesn't know is none that it could choose.
+/// Drops tracking engines that this binary does not know, because it could not select them anyway.
 impl From<wire::Capabilities> for Capabilities {
     fn from(c: wire::Capabilities) -> Self {
         Capabilities {
@@ -187,7 +188,7 @@ impl From<wire::Capabilities> for Capabilities {
     }
 }
 
-/// What an agent says of itself when it connects.
+/// Builds the first message that an agent sends when it connects.
 impl From<(NodeName, About)> for wire::Hello {
     fn from((name, about): (NodeName, About)) -> Self {
         wire::Hello {
@@ -216,9 +217,9 @@ impl TryFrom<wire::Hello> for (NodeName, About) {
             underlay_ip: parsed(&hello.underlay_ip, "underlay_ip")?,
             capabilities: hello.capabilities.unwrap_or_default().into(),
         };
-        // The capacity bounds what the node may claim to use.
+        // Reported usage is clamped to the capacity, so the capacity must be bounded, too.
         if about.capacity.cpu_millis > 16 * CPU_MAX || about.capacity.memory_bytes > MEMORY_MAX {
-            return Err(Invalid::field("capacity", "is more than any machine has"));
+            return Err(Invalid::field("capacity", "exceeds the maximum supported node size"));
         }
         Ok((parsed(&hello.name, "name")?, about))
     }

@@ -1,4 +1,4 @@
-//! What a container's processes may do and take.
+//! Conversions for a container's tmpfs mounts, I/O limits and security context.
 
 use crate::v1 as wire;
 use dray_model::MemoryBytes;

@@ -1,4 +1,4 @@
-//! Variables and files, and the secrets that they come from.
+//! Conversions for environment variables, secret files and secret references.
 
 use super::spec::{defaulting, enumerated};
 use super::{Invalid, required};
@@ -6,7 +6,7 @@ use crate::v1 as wire;
 use dray_model::secret::{File, Kind, OnChange, PutMode, Source};
 use dray_model::spec::EnvVar;
 
-defaulting!(Kind, SecretKind, Err(Invalid::field("kind", "is missing")), { Secret, Config, Registry });
+defaulting!(Kind, SecretKind, Err(Invalid::field("kind", "is required")), { Secret, Config, Registry });
 defaulting!(OnChange, OnChange, Ok(Self::default()), { Restart, Update });
 defaulting!(PutMode, PutMode, Ok(Self::default()), { Replace, Merge, Create });
 

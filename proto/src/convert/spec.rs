@@ -1,4 +1,4 @@
-//! Workload specs. A field that is unset or zero on the wire takes its default.
+//! Conversions for workload specs. A field that is unset or zero on the wire takes its default.
 
 use super::{Invalid, required};
 use crate::v1 as wire;
@@ -11,11 +11,11 @@ use dray_model::validate::{schedule_violations, violations};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A spec from the wire whose every field was checked, together with the
-/// workload's name and labels. Its images are called as the cluster calls them, and it has the defaults of its kind.
+/// Converts a workload spec from the wire, and validates it together with the workload's name and labels.
+/// Also normalizes image references, and fills in the defaults of the workload's type.
 ///
 /// # Errors
-/// Names each field that is wrong.
+/// Returns a violation for each invalid field.
 pub fn checked_workload(
     name: &str,
     labels: &Labels,
@@ -34,7 +34,8 @@ pub fn checked_workload(
     Ok(spec.completed())
 }
 
-/// Wire enumerations whose zero means the model's default.
+/// Implements the conversions for a protobuf enum whose `UNSPECIFIED` value maps to `$zero`, usually the
+/// model's default.
 macro_rules! enumeration {
     ($model:ty, $wire:ident, $zero:expr, { $($variant:ident),+ }) => {
         impl From<$model> for wire::$wire {
@@ -57,30 +58,30 @@ macro_rules! enumeration {
 
 pub(super) use enumeration as defaulting;
 
-enumeration!(spec::WorkloadKind, WorkloadKind, Err(Invalid::field("spec.type", "is missing")), { Service, Daemon, Job, Cron });
+enumeration!(spec::WorkloadKind, WorkloadKind, Err(Invalid::field("spec.type", "is required")), { Service, Daemon, Job, Cron });
 enumeration!(PullPolicy, PullPolicy, Ok(Self::default()), { IfNotPresent, Always, Never });
 enumeration!(spec::Protocol, Protocol, Ok(Self::default()), { Tcp, Udp });
 enumeration!(spec::RestartMode, RestartMode, Ok(Self::default()), { Always, OnFailure, Never });
 enumeration!(spec::MigrationMode, MigrationMode, Ok(Self::default()), { Auto, PreCopy, StopCopy, PostCopy, Never });
 enumeration!(spec::OnTimeout, OnTimeout, Ok(Self::default()), { Cancel, Force, PostCopy });
 enumeration!(spec::Verification, Verification, Ok(Self::default()), { State, Contents });
-enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(Invalid::field("spec.onNodeLoss", "is missing")), { Restart, Wait, Restore });
+enumeration!(spec::NodeLossPolicy, NodeLossPolicy, Err(Invalid::field("spec.onNodeLoss", "is required")), { Restart, Wait, Restore });
 
 pub(super) fn enumerated<W, M>(number: i32, field: &str) -> Result<M, Invalid>
 where
     W: TryFrom<i32>,
     M: TryFrom<W, Error = Invalid>,
 {
-    let unknown = |_| Invalid::field(field, format!("{number} is not a known value"));
+    let unknown = |_| Invalid::field(field, format!("unsupported value {number}"));
     M::try_from(W::try_from(number).map_err(unknown)?)
 }
 
-/// A duration from the wire, where zero means the default.
+/// Converts milliseconds from the wire to a duration. Zero means `default`.
 pub(super) fn duration(ms: u64, default: Duration) -> Duration {
     if ms == 0 { default } else { Duration::from_millis(ms) }
 }
 
-/// Milliseconds for the wire.
+/// Converts a duration to milliseconds for the wire, saturating.
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -197,10 +198,11 @@ impl From<spec::MigrationPolicy> for wire::MigrationPolicy {
     }
 }
 
-/// What is set of a policy; `prefix` is put before the names of the fields.
+/// Converts the fields that are set in a migration policy to overrides. `prefix` is prepended to field names
+/// in errors.
 ///
 /// # Errors
-/// Names the field that is wrong.
+/// Returns a violation for the first invalid field.
 pub fn overrides_from_wire(
     policy: wire::MigrationPolicy,
     prefix: &str,
@@ -241,10 +243,10 @@ impl From<Template> for wire::Template {
     }
 }
 
-/// A template from the wire.
+/// Converts a task template from the wire.
 ///
 /// # Errors
-/// Names each field that is wrong.
+/// Returns a violation for the first field that can't be converted.
 pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid> {
     let restart = template.restart.unwrap_or_default();
     let policy = spec::RestartPolicy::default();
@@ -269,7 +271,7 @@ pub fn template_from_wire(template: wire::Template) -> Result<Template, Invalid>
     })
 }
 
-/// An empty text on the wire means: not set.
+/// Maps an empty string, which means unset on the wire, to `None`.
 fn filled(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
@@ -419,7 +421,7 @@ impl TryFrom<wire::Port> for spec::Port {
     fn try_from(port: wire::Port) -> Result<Self, Invalid> {
         let field = "spec.template.containers[0].ports";
         let number =
-            |port| u16::try_from(port).map_err(|_| Invalid::field(field, format!("{port} is not a port")));
+            |port| u16::try_from(port).map_err(|_| Invalid::field(field, format!("invalid port {port}")));
         Ok(spec::Port {
             name: port.name,
             port: number(port.port)?,
@@ -515,7 +517,7 @@ mod tests {
         let mut wire = wire::WorkloadSpec::from(sample());
         wire.kind = 9;
         let error = checked_workload("redis", &Labels::new(), Some(wire)).unwrap_err();
-        assert_eq!(error.to_string(), "spec.kind: 9 is not a known value");
-        assert_eq!(checked_workload("x", &Labels::new(), None).unwrap_err().to_string(), "spec: is missing");
+        assert_eq!(error.to_string(), "spec.kind: unsupported value 9");
+        assert_eq!(checked_workload("x", &Labels::new(), None).unwrap_err().to_string(), "spec: is required");
     }
 }

@@ -1,4 +1,4 @@
-//! Updates and revisions.
+//! Conversions for rolling updates and revisions.
 
 use super::Invalid;
 use super::spec::{defaulting, duration, enumerated, millis};
@@ -32,7 +32,7 @@ impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
             Ok(wire::OnFailure::Unspecified | wire::OnFailure::Rollback) => OnFailure::Rollback,
             Ok(wire::OnFailure::Pause) => OnFailure::Pause,
             Err(unknown) => {
-                let problem = format!("{} is not a known value", unknown.0);
+                let problem = format!("unsupported value {}", unknown.0);
                 return Err(Invalid::field("spec.update.onFailure", problem));
             }
         };

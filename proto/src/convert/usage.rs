@@ -1,4 +1,5 @@
-//! Measured usage. Nothing here is refused: an entry whose name is no task's is left out, and the receiver clamps the numbers.
+//! Conversions for usage reports. They never fail: entries with an invalid task id are skipped, and the
+//! receiver clamps the values.
 
 use crate::v1 as wire;
 use dray_model::TaskId;
@@ -45,7 +46,7 @@ impl From<&wire::UsageReport> for NodeUsage {
     }
 }
 
-/// Histories as a message.
+/// Converts usage histories to their protobuf message.
 pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
     let one = |history: &History| wire::UsageHistory {
         cpu_millis: history.slots(),
@@ -57,7 +58,7 @@ pub fn histories_to_wire(histories: &UsageHistories) -> wire::UsageHistories {
     wire::UsageHistories { tasks: tasks.collect(), other: histories.other.as_ref().map(one) }
 }
 
-/// Histories from a message that arrives at `now_ms`.
+/// Converts usage histories from a protobuf message that was received at `now_ms`.
 pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> UsageHistories {
     let one = |one: &wire::UsageHistory| {
         let mut history = History::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
@@ -71,12 +72,12 @@ pub fn histories_from_wire(histories: &wire::UsageHistories, now_ms: u64) -> Usa
     }
 }
 
-/// A report with the histories that led up to it.
+/// Builds a usage report from the latest samples, with the full histories attached.
 pub fn report_with_histories(histories: &UsageHistories) -> wire::UsageReport {
     wire::UsageReport { histories: Some(histories_to_wire(histories)), ..(&histories.last()).into() }
 }
 
-/// A report that arrives at `now_ms`, and its histories.
+/// Splits a usage report that was received at `now_ms` into the current usage and the attached histories.
 pub fn report_from_wire(report: &wire::UsageReport, now_ms: u64) -> (NodeUsage, UsageHistories) {
     (report.into(), report.histories.as_ref().map(|all| histories_from_wire(all, now_ms)).unwrap_or_default())
 }

@@ -1,8 +1,8 @@
-//! When a leader may start giving orders to agents.
+//! Decides when a leader may start sending assignments to agents.
 //!
-//! Schedulers whose data was restored from old copies can't tell that by themselves. Their log assigns migrated tasks to their
-//! former nodes and lacks newer tasks, so obeying it would run some tasks twice and stop others. Only agents know better: each
-//! shows the latest log position that it has acted on.
+//! Schedulers restored from an old backup can't detect that on their own. Their log assigns migrated tasks to
+//! their former nodes and lacks newer tasks, so following it would run some tasks twice and stop others. Only
+//! the agents can detect it: each reports the latest log position it has acted on.
 //!
 //! ```text
 //! elected --after an outage--> roll call --all ready nodes answered, or a lease has passed--> open
@@ -11,18 +11,19 @@
 //!                                  '--a node is ahead of the log--> on hold <-------------------'
 //! ```
 //!
-//! During a roll call and a hold the leader plans nothing, sends no assignment and renews no lease. To the agents that is an
-//! outage of all schedulers, which containers don't notice. The hold is in the log; the rest is in one scheduler's memory.
+//! During a roll call or a hold, the leader plans nothing, sends no assignments and renews no leases. Agents
+//! see this as an outage of all schedulers, which doesn't affect containers. The hold is replicated in the
+//! log; the roll call is only in the leader's memory.
 
 use crate::state::State;
 use dray_model::{Liveness, NodeName};
 use std::collections::BTreeSet;
 
-/// Decides whether a leader serves agents. Times are of the scheduler's monotonic clock, in milliseconds.
+/// Decides whether a leader may serve agents. Times are milliseconds on the scheduler's monotonic clock.
 #[derive(Debug, Clone)]
 pub struct Admission {
     lease_ms: u64,
-    /// Since when, and until when, this process has known some leader without a long gap.
+    /// Start and end of the latest period in which this process knew of a leader, ignoring short gaps.
     led_ms: Option<(u64, u64)>,
     /// Whether the log is known to be the one that agents have been following.
     is_trusted: bool,
@@ -37,14 +38,15 @@ struct RollCall {
 }
 
 impl Admission {
-    /// For a process that has just started.
+    /// Creates the admission state of a newly started process, which doesn't trust its log yet.
     pub fn new(lease_ms: u64) -> Admission {
         Admission { lease_ms, led_ms: None, is_trusted: false, roll_call: RollCall::default() }
     }
 
-    /// Notes whether this scheduler knows a leader, be it itself. Call it several times per lease, on followers too.
+    /// Records whether this scheduler knows of a leader (possibly itself). Call several times per lease, on
+    /// followers too.
     pub fn observe(&mut self, state: &State, has_leader: bool, now_ms: u64) {
-        // Nobody restores a backup within half a lease.
+        // A gap of up to half a lease is too short for a restore from backup.
         if self.led_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
             self.is_trusted = false;
         }
@@ -57,13 +59,14 @@ impl Admission {
         self.is_trusted |= state.identity().cluster().is_none();
     }
 
-    /// Whether this node has answered in this term. Such a node can't honestly be ahead, so a hostile one can't put the cluster
-    /// on hold again and again.
+    /// Whether the node has responded to the roll call in this term. Such a node can't legitimately be ahead
+    /// of the log, so a malicious node can't put the cluster on hold repeatedly.
     pub fn has_answered(&mut self, term: u64, node: &NodeName) -> bool {
         self.roll_call_of(term).answered.contains(node)
     }
 
-    /// Notes that the log contains a node's position, or that the hold which this node caused is in the log.
+    /// Records a node's roll call response: the log contains either the node's position or the hold that the
+    /// node caused.
     pub fn note_answer(&mut self, term: u64, node: &NodeName) {
         self.roll_call_of(term).answered.insert(node.clone());
     }
@@ -114,7 +117,7 @@ mod tests {
         observe(&mut admission, true, 0..200);
         admission.note_answer(2, &"node-1".parse().unwrap());
         admission.note_answer(3, &"node-2".parse().unwrap());
-        assert!(!admission.is_open(&state, 3), "node-1 has answered in another term");
+        assert!(!admission.is_open(&state, 3), "node-1 responded in an earlier term");
         admission.note_answer(3, &"node-1".parse().unwrap());
         assert!(admission.is_open(&state, 3));
     }

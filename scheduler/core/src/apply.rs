@@ -1,13 +1,12 @@
-//! How a command changes the state. Deterministic: the same state and
-//! command make the same outcome on every replica.
+//! Applies commands to the replicated state. Deterministic: the same state and command produce the same
+//! outcome on every scheduler.
 //!
-//! Every precondition is checked here, whatever the proposer has checked
-//! before: between its look and this entry others may have come. Each
-//! function checks first and writes after, so that a refusal changes nothing.
+//! Every precondition is checked here even if the proposer already checked it, because other entries may have
+//! been committed in between. Each function validates before it writes, so a refused command changes nothing.
 //!
-//! **Who may run a task** changes in two places only: [`tasks::place`] (to a
-//! node, of a task that nobody may run) and [`report`] (a migration's commit,
-//! from source to target). Both give an epoch that nobody ever had.
+//! **Task ownership** changes in only two places: [`tasks::place`] (an unowned task is assigned to a node)
+//! and [`report`] (a migration commits, from source to target). Both issue a fencing epoch that was never
+//! used before.
 
 mod abort;
 mod balancing;
@@ -45,7 +44,7 @@ use crate::state::{Known, State};
 use checkpoints::{Imported, Wanted};
 use dray_model::event::Level as Severity;
 
-/// Applies one command, the log's entry `index`.
+/// Applies the command in the log entry at `index`.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     state.begin(index, command.now_ms);
     state.set_user(command.by.clone());
@@ -59,8 +58,8 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     Outcome { result, changes, concerned }
 }
 
-/// Whether a report says only what is in the state already. After an election every node says all that it has, and that would
-/// be as many entries as there are nodes.
+/// Whether a node's report contains nothing new. Every node reports its full state after an election, which
+/// would otherwise cost one log entry per node.
 pub fn is_known(state: &State, op: &Op) -> bool {
     let Op::Report { node, session: _, tasks, migrations, images, checkpoints, all_checkpoints, .. } = op
     else {
@@ -77,7 +76,7 @@ pub fn is_known(state: &State, op: &Op) -> bool {
         && !(*all_checkpoints && checkpoints::unnamed(state, node, checkpoints).next().is_some())
 }
 
-/// Takes out of a report what isn't its node's business, so that it never reaches the log.
+/// Removes the items that don't concern the reporting node from a report, so that they never reach the log.
 pub fn drop_foreign(state: &State, op: &mut Op) {
     let Op::Report { node, tasks, migrations, images, .. } = op else { return };
     let node = &*node;
@@ -88,7 +87,7 @@ pub fn drop_foreign(state: &State, op: &mut Op) {
     images.retain(|report| images::key(state, report).is_some());
 }
 
-/// Applies an entry without a command: raft's own, at the start of a term.
+/// Applies an entry without a command, such as the no-op that Raft appends at the start of a term.
 pub fn apply_nothing(state: &mut State, index: u64) {
     state.begin(index, 0);
 }
@@ -105,7 +104,7 @@ fn apply_once(state: &mut State, id: &str, op: &Op) -> Result<Reply, Refusal> {
     Ok(reply)
 }
 
-/// A step that is refused has changed nothing, and the others don't depend on it.
+/// Applies a batch of independent operations. Refused operations have no effect and are skipped.
 fn apply_steps(state: &mut State, steps: &[Op]) -> Reply {
     let done = steps.iter().filter(|step| apply_op(state, step).is_ok()).count();
     Reply::Steps { done: u32::try_from(done).unwrap_or(u32::MAX) }
@@ -240,12 +239,13 @@ fn apply_op(state: &mut State, op: &Op) -> Result<Reply, Refusal> {
         Op::HoldCluster { node, seen } => hold::begin(state, node, *seen),
         Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),
         Op::ResumeCluster => hold::resume(state),
-        // The replica does these; the state has nothing to do with them.
+        // Handled by the Raft replica; no effect on the state.
         Op::TakeSnapshot | Op::Compare { .. } => Ok(Reply::Done),
     }
 }
 
-/// Refuses a command because of something that was so when the command was planned, and isn't any more.
+/// Refuses a stale command. `what` is the precondition that held when the command was planned and no longer
+/// does.
 fn overtaken(what: String) -> Refusal {
     Refusal::Overtaken { what }
 }

@@ -1,14 +1,13 @@
-//! What one node is told. A pure function of the state; the host compares it
-//! with what it sent before and sends the difference.
+//! Computes a node's assignment as a pure function of the state. The daemon diffs it against the last one
+//! sent, and sends the difference.
 //!
-//! Making an assignment costs what the node has, not what the cluster has. The host makes one anew only if an entry
-//! concerned the node ([`crate::outcome::Concerned`]), and a node that lacks an image asks for a fresh list of those
-//! that have it ([`lacks_images`]).
+//! The cost of computing an assignment depends on the node's size, not the cluster's. The daemon recomputes
+//! it only if a log entry affected the node ([`crate::outcome::Concerned`]), or to refresh the list of
+//! holders of an image that the node lacks ([`lacks_images`]).
 //!
-//! An agent may run or thaw an instance only if `tasks` has it at its epoch
-//! with `Run` and no migration in the list that is still undecided fences
-//! it. So a commit shows as the task's absence at the source, and an abort as
-//! the migration's absence with the task as before.
+//! An agent may run or thaw an instance only if `tasks` lists it at its epoch with `Run`, and no undecided
+//! migration in the assignment fences it. The source therefore sees a commit as the task disappearing, and an
+//! abort as the migration disappearing while the task remains.
 
 mod checkpoints;
 
@@ -28,16 +27,16 @@ use dray_model::{Desired, Liveness, Migration, MigrationPhase, Node, Task, TaskP
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// Of how many nodes that have an image one that lacks it is told.
+/// Maximum number of image holders listed for a node that lacks the image.
 const HOLDERS_TOLD: usize = 4;
 
-/// Everything that a node must run and know. Its generation is the index of
-/// the last applied entry; two that differ in nothing else are the same.
+/// Computes everything that a node must run and know. The generation is the index of the last applied entry;
+/// assignments that differ only in generation are equivalent.
 pub fn assignment(state: &State, node: &NodeName) -> Assignment {
     assignment_with(state, node, &Duties::of(state))
 }
 
-/// [`assignment`], with the duties of all nodes at hand.
+/// Like [`assignment`], but with precomputed checkpoint assignments.
 pub fn assignment_with(state: &State, node: &NodeName, duties: &Duties) -> Assignment {
     Assignment {
         generation: state.applied(),
@@ -52,22 +51,22 @@ pub fn assignment_with(state: &State, node: &NodeName, duties: &Duties) -> Assig
     }
 }
 
-/// What to tell a node that was `sent` something else; nothing if nothing has changed for it. A council is news even for
-/// a node that is to ask the same nodes as before: the leader waits until all nodes have said that they know it.
+/// The diff to send to a node whose last assignment was `sent`, or `None` if nothing changed. A new witness
+/// set always produces a diff, even an empty one, because the leader waits for all nodes to acknowledge it.
 pub fn news(state: &State, sent: &Assignment, next: &Assignment) -> Option<AssignmentDiff> {
     let diff = sent.diff(next);
     let must_know = state.councils().since() > sent.generation;
     (!diff.is_empty() || must_know).then_some(diff)
 }
 
-/// Whether a node lacks an image that it is to have. The nodes that it was told to have it change without being news, so
-/// another assignment is worth making after a while.
+/// Whether a node still lacks an assigned image. Changes to the image's holders don't trigger a new
+/// assignment, so the caller should recompute it after a while.
 pub fn lacks_images(state: &State, node: &NodeName, assignment: &Assignment) -> bool {
     let is_here = |reference: &str| state.images().get(reference).is_none_or(|i| i.holders.contains(node));
     assignment.images.values().any(|image| !image.surplus && !is_here(&image.reference))
 }
 
-/// What the node owns and has not ended.
+/// The tasks that the node owns and hasn't stopped.
 fn tasks<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = TaskAssignment> + use<'a> {
     let live = state.tasks_on(node).filter(|task| task.observed.phase != TaskPhase::Stopped);
     live.filter_map(move |task| {
@@ -116,7 +115,7 @@ fn volume_assignment(volume: &Volume) -> VolumeAssignment {
     }
 }
 
-/// What a node does with volumes beside running their tasks: it removes some, and sends or keeps second copies.
+/// A node's volume actions: directories to remove, and replicas to send or store.
 fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeDuty> {
     let discarded = state.volumes().discarded_on(node).map(|dir| (dir.clone(), VolumeDuty::Discard));
     let copied = state.volumes().records().values().filter_map(|volume| {
@@ -127,7 +126,7 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeDuty> {
         }
         let to = state.node(&copy.node).filter(|_| volume.node == *node)?.about.peer_address;
         let group = VolumeGroup::of(state, volume);
-        // A part of a group is never sent alone, and a replica that is in sync needs nothing.
+        // A volume group is only sent as a whole, and an in-sync replica needs no update.
         group.replica_node().filter(|_| !group.is_in_sync())?;
         let every = group.policy().unwrap_or_default().interval;
         let duty = VolumeDuty::Send {
@@ -144,8 +143,8 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeDuty> {
     discarded.chain(copied).collect()
 }
 
-/// Undecided ones concern both sides; later the target works until it has
-/// resumed the task and has all of its memory, and the source until it has nothing left of it.
+/// The migrations that a node takes part in. Undecided ones involve both sides. After the commit, the target
+/// is involved until it has resumed the task and has all its memory, and the source until it has cleaned up.
 fn migrations(state: &State, node: &NodeName) -> BTreeMap<MigrationId, MigrationAssignment> {
     let mine = state.migrations().values().filter_map(|migration| {
         let side = side(migration, node)?;
@@ -164,7 +163,7 @@ fn side(migration: &Migration, node: &NodeName) -> Option<Side> {
         | MigrationPhase::Frozen
         | MigrationPhase::Restored
         | MigrationPhase::Committed => (true, true),
-        // As long as there may be memory at the source only, the target asks for it.
+        // During post-copy the target still fetches memory from the source.
         MigrationPhase::Resumed => (true, migration.lends()),
         MigrationPhase::Filled => (true, false),
         MigrationPhase::Cleaned | MigrationPhase::Aborted => (false, false),
@@ -192,7 +191,7 @@ fn migration_assignment(
     let on_node_loss = state.workload(&task.id.workload)?.spec.node_loss();
     let incoming = Task { desired: Desired::Run, restore: None, ..task.clone() };
     let incoming = task_assignment(state, node, &incoming, migration.epoch.next(), on_node_loss)?;
-    // As long as the log hasn't decided, the volumes are the source's, and the target writes copies of its own.
+    // Until the commit, the volumes belong to the source, and the target writes to separate directories.
     let copy = |volume: VolumeAssignment| VolumeAssignment { dir: volume.dir.moved(migration.id), ..volume };
     let volumes = match migration.is_undecided() {
         true => incoming.volumes.into_iter().map(copy).collect(),
@@ -212,7 +211,8 @@ fn migration_assignment(
     })
 }
 
-/// A group is frozen together: each member waits until all have converged.
+/// When the source should freeze the task. Members of a migration group wait until all of them have
+/// converged.
 fn freeze(state: &State, migration: &Migration) -> Freeze {
     if migration.forced {
         return Freeze::Now;
@@ -222,8 +222,8 @@ fn freeze(state: &State, migration: &Migration) -> Freeze {
     if ready { Freeze::Now } else { Freeze::Wait }
 }
 
-/// Where frames go for the tasks that move to or from here. The node asks for any other task
-/// when somebody here wants to reach it.
+/// Maps the IP of each task that migrates to or from this node to its owner's underlay IP. The node looks up
+/// all other tasks on demand.
 fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
     let elsewhere = |task: &Task| {
         let owner = task.node.as_ref().filter(|owner| *owner != here)?;
@@ -233,7 +233,7 @@ fn routes(state: &State, here: &NodeName) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
     moving.filter_map(|migration| elsewhere(state.task(&migration.task)?)).collect()
 }
 
-/// The nodes that are asked when there is no leader: the council.
+/// The witness nodes that this node queries when there is no leader.
 fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
     let peer = |node: &Node| PeerNode {
         peer_address: node.about.peer_address,
@@ -245,9 +245,8 @@ fn peers(state: &State, here: &NodeName) -> BTreeMap<NodeName, PeerNode> {
     others.map(|node| (node.name.clone(), peer(node))).collect()
 }
 
-/// Every image the node should hold: those it runs or is about to, and its
-/// share of all, so that an image outlives the loss of a node; and those it
-/// should drop.
+/// The images that a node should hold or remove. It holds those of its current and incoming tasks, plus its
+/// share of all images so that each survives a node loss.
 fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
     let run = state.tasks_on(node).map(|task| (task, task.revision));
     let incoming = state.migrations().values().filter(|m| m.is_undecided() && m.target == *node);
@@ -265,8 +264,8 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
     held.chain(dropped).map(|image| (image.reference.clone(), image)).collect()
 }
 
-/// An image, and some nodes from which this one can fetch it if it hasn't got it. Each node is told of others, so that not
-/// all ask the same.
+/// An image's assignment, with some holders to fetch it from if the node lacks it. Different nodes get
+/// different holders, to spread the load.
 fn image_assignment(state: &State, here: &NodeName, image: &Image) -> ImageAssignment {
     let holders = if image.holders.contains(here) { Vec::new() } else { holders(state, here, image) };
     let (reference, digest) = (image.reference.clone(), image.digest.clone());

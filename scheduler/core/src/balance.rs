@@ -1,16 +1,18 @@
-//! The load balancer: which tasks to migrate, and why. [`balance`] is pure; the leader, `rebalance`, its dry run and `why` all call it.
+//! The load balancer: decides which tasks to migrate, and why. [`balance`] is pure; the leader,
+//! `clusterctl rebalance` (including dry runs) and `clusterctl why` all call it.
 //!
-//! A plan is made in the order of urgency, each part on top of the ones before:
+//! A plan is built in passes, most urgent first. Each pass sees the results of the earlier ones:
 //!
 //! ```text
-//! capacity     a pending task fits once others have migrated, or else once lower priorities are stopped
-//! rules        a task's node no longer meets its hard rules
-//! relief       a migration lowers the cost of the load by more than its own price
-//! rules        a preferred node, or a better spread, has become possible
-//! consolidate  a node is taken into use, or emptied
+//! capacity     fit a pending task by migrating others, or else by preempting lower priorities
+//! rules        migrate a task whose node violates its hard placement rules
+//! relief       migrate a task if that lowers the contention cost by more than the migration's price
+//! rules        migrate a task to a preferred node, or to improve spread
+//! consolidate  bring an empty node into use, or empty a node
 //! ```
 //!
-//! No later part undoes an earlier one, and a task's price doubles with each recent migration. So a fixed load comes to rest.
+//! No pass undoes an earlier one, and a task's migration price doubles with each recent migration, so the
+//! balancer converges under constant load.
 
 mod autoscale;
 mod capacity;
@@ -35,19 +37,20 @@ use dray_model::balancer::BalancerMode;
 use planner::Planner;
 use std::collections::BTreeMap;
 
-/// The most migrations of one plan, and the most that the balancer keeps under way.
+/// Maximum number of migrations in one plan, and of concurrent migrations started by the balancer.
 pub const MIGRATIONS_MAX: u32 = 100;
 
-/// What the balancer would do now.
+/// The migrations and preemptions that the balancer proposes in one round.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct BalancePlan {
-    /// The most urgent first.
+    /// Planned migrations, most urgent first.
     pub migrations: Vec<PlannedMigration>,
-    /// For pending tasks that no migration helps.
+    /// Preemptions for pending tasks that no migration can make fit.
     pub preemptions: Vec<Preemption>,
-    /// Some tasks that would be better off elsewhere, and why they stay. Only for a user.
+    /// A sample of tasks that would benefit from a migration but are blocked. Only filled for user-triggered
+    /// plans.
     pub blocked: Vec<Blocked>,
-    /// The loads that the plan changes, as they will be.
+    /// Projected load of each node that the plan affects.
     pub loads: BTreeMap<NodeName, NodeLoad>,
 }
 

@@ -1,6 +1,7 @@
-//! What checkpoints there are of a task, which can be restored, and whether another can be taken.
+//! Queries about checkpoints: where their files belong, which can be restored, and whether a new one can be
+//! taken.
 //!
-//! A checkpoint whose file builds on another's is of use only with all of that chain.
+//! An incremental checkpoint can be restored only together with its whole chain of bases.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -11,18 +12,19 @@ use dray_model::spec::NodeLossPolicy;
 use dray_model::{Checkpoint, CheckpointPhase, Desired, Task, TaskPhase, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A checkpoint with those that it builds on, itself first.
+/// Iterates over a checkpoint and then its chain of bases.
 pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item = &'a Checkpoint> {
     let base = |one: &&'a Checkpoint| state.checkpoint(one.subject.base.as_ref()?);
     std::iter::successors(Some(first), base)
 }
 
-/// The one that is being taken of a task.
+/// The task's in-progress checkpoint, if any.
 pub(crate) fn taking<'a>(state: &'a State, task: &TaskId) -> Option<&'a Checkpoint> {
     state.checkpoints().values().find(|c| c.phase == CheckpointPhase::Taking && c.subject.task == *task)
 }
 
-/// Who is to have what: its share of all, what its tasks are restored from, and what any of that builds on.
+/// The nodes that should hold each checkpoint file: those assigned a share of it, and those restoring a task
+/// from it. Each also needs the checkpoint's bases.
 pub(crate) fn wanted(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
     let shares = state.checkpoints().values().map(|checkpoint| (checkpoint, state.share(&checkpoint.name)));
     let restored = state.restoring().filter_map(|(task, checkpoint)| {
@@ -37,8 +39,8 @@ pub(crate) fn wanted(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeN
     wanted
 }
 
-/// The files that more nodes have than are to, each with those that are to. Not as long as one of these lacks it: a node
-/// that is let go deletes its file, and it may have been the last one.
+/// The checkpoint files that have more holders than needed, each with its desired holders. A file is omitted
+/// until all desired holders have it, because a released node deletes its copy, which might be the last.
 pub(crate) fn surplus(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeName>> {
     let surplus = wanted(state).into_iter().filter(|(name, nodes)| {
         let holders = state.checkpoint(name).map(|checkpoint| &checkpoint.holders);
@@ -48,20 +50,20 @@ pub(crate) fn surplus(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeNa
     surplus.map(|(name, nodes)| (name.clone(), nodes.into_iter().cloned().collect())).collect()
 }
 
-/// Whether a node is there that has its file.
+/// Whether a ready node holds the checkpoint's file.
 fn has_holder(state: &State, checkpoint: &Checkpoint) -> bool {
     checkpoint.holders.iter().any(|name| state.is_ready(name))
 }
 
-/// Whether everything that restoring it needs is on some node that is there.
+/// Whether every file in the checkpoint's chain is on a ready node.
 pub(crate) fn is_at_hand(state: &State, checkpoint: &Checkpoint) -> bool {
     chain(state, checkpoint).all(|one| has_holder(state, one))
 }
 
-/// A checkpoint that a task can be made of now.
+/// Returns the named checkpoint if it can be restored now.
 ///
 /// # Errors
-/// There is none of that name, it isn't ready, or nobody has it.
+/// The checkpoint doesn't exist, isn't ready, or has a file in its chain that no ready node holds.
 pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Checkpoint, Refusal> {
     let unknown = || Refusal::UnknownCheckpoint { name: name.clone() };
     let checkpoint = state.checkpoint(name).filter(|c| !c.deleted).ok_or_else(unknown)?;
@@ -77,28 +79,28 @@ pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Che
 fn why_not_ready(checkpoint: &Checkpoint) -> String {
     match (&checkpoint.failure, checkpoint.phase) {
         (Some(failure), _) => format!("it failed: {}", failure.lines().next().unwrap_or_default()),
-        (None, CheckpointPhase::Taking) => "it is being taken".into(),
-        (None, CheckpointPhase::Ready | CheckpointPhase::Failed) => "there is no file".into(),
+        (None, CheckpointPhase::Taking) => "it is still in progress".into(),
+        (None, CheckpointPhase::Ready | CheckpointPhase::Failed) => "it has no file".into(),
     }
 }
 
 fn holders(checkpoint: &Checkpoint) -> String {
     let names: Vec<&str> = checkpoint.holders.iter().map(NodeName::as_str).collect();
-    if names.is_empty() { "no node has its file".into() } else { format!("{} had it", names.join(", ")) }
+    if names.is_empty() { "no node holds the file".into() } else { format!("last held by {}", names.join(", ")) }
 }
 
-/// What a task will be made of when it is placed.
+/// What a task is started from when it is placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Start<'a> {
-    /// Its image.
+    /// The task's image.
     Afresh,
-    /// Its image, although a checkpoint was wanted.
+    /// The task's image, because the desired checkpoint can't be used.
     Instead { why: String },
-    /// A checkpoint.
     From(&'a Checkpoint),
 }
 
-/// What a vacant task is made of: what a user chose; or its newest checkpoint, if its owner was lost and its workload says so.
+/// Chooses what an unowned task starts from: the checkpoint that a user requested, its newest checkpoint if
+/// its node was lost and `onNodeLoss` is `restore`, or else its image.
 pub(crate) fn start<'a>(state: &'a State, task: &Task, workload: &Workload) -> Start<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
@@ -106,8 +108,8 @@ pub(crate) fn start<'a>(state: &'a State, task: &Task, workload: &Workload) -> S
             Some(chosen) if template.is_some_and(|now| chosen.subject.spec.template.goes_on_as(now)) => {
                 Start::From(chosen)
             }
-            Some(_) => Start::Instead { why: format!("checkpoint {name} is of another template") },
-            None => Start::Instead { why: format!("checkpoint {name} is gone") },
+            Some(_) => Start::Instead { why: format!("checkpoint {name} was taken with a different template") },
+            None => Start::Instead { why: format!("checkpoint {name} no longer exists") },
         };
     }
     let lost = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
@@ -117,28 +119,29 @@ pub(crate) fn start<'a>(state: &'a State, task: &Task, workload: &Workload) -> S
     }
 }
 
-/// The newest checkpoint of a task from which it could go on now.
+/// The newest checkpoint that the task could be restored from now.
 fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> Start<'a> {
     let found = state.checkpoints().values().filter(|c| {
-        // Not of an earlier revision with the same template: who restarts a workload wants to be rid of what it had.
+        // Ignore earlier revisions, even with the same template: restarting a workload is meant to discard
+        // its state.
         let same = c.subject.task == task.id && c.subject.revision == workload.revision;
-        // Not of an earlier task of that name, nor of one in another cluster.
+        // Ignore checkpoints of an earlier task with the same name, and imported ones.
         let own = c.created_ms >= task.created_ms && c.reason != Origin::Import;
         same && own && c.is_ready() && is_at_hand(state, c)
     });
     match found.max_by_key(|c| (c.file.as_ref().map(|file| file.at_ms), &c.name)) {
         Some(newest) => Start::From(newest),
-        None => Start::Instead { why: "there is no checkpoint of it that could be restored".into() },
+        None => Start::Instead { why: "the task has no restorable checkpoint".into() },
     }
 }
 
-/// From what a task goes on whose node was started anew, if not from its image: as after the node's loss. But one with
-/// volumes has them still, and what is in them is newer than any checkpoint.
+/// The checkpoint to restore a task from after its node rebooted, chosen as after a node loss. Tasks with
+/// volumes get none, because the volumes survive a reboot and are newer than any checkpoint.
 pub(crate) fn after_boot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkpoint> {
     let workload = state.workload(&task.id.workload).filter(|workload| !workload.deleting)?;
     let template = &workload.spec.template;
     let has_ended = matches!(task.observed.phase, TaskPhase::Exited | TaskPhase::Stopped);
-    // A restore that was cut short is begun again by the node itself.
+    // The node retries an interrupted restore on its own.
     let was_cut_off = task.desired == Desired::Run && !has_ended && task.restore.is_none();
     let goes_back = workload.spec.node_loss() == NodeLossPolicy::Restore && !template.has_volumes();
     if !was_cut_off || !goes_back || state.is_fenced(task) {
@@ -150,7 +153,8 @@ pub(crate) fn after_boot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkp
     }
 }
 
-/// What a node must be able to do to go on with a checkpoint: what the one can that took it, as far as that is known.
+/// The capabilities that a node needs to restore a checkpoint: those of the node that took it, as far as they
+/// are known.
 pub(crate) fn needed(state: &State, checkpoint: &Checkpoint) -> Capabilities {
     let taker = || state.node(&checkpoint.node).map(|node| &node.about.capabilities);
     checkpoint.needs.as_deref().or_else(taker).cloned().unwrap_or_default()

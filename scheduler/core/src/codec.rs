@@ -1,5 +1,5 @@
-//! How commands, answers and the state become bytes: one version byte, then
-//! JSON. The only place that knows.
+//! Encodes commands, results and the state as one version byte followed by JSON. No other module depends on
+//! the format.
 
 use crate::command::{Command, Op};
 use crate::hash::digest;
@@ -9,53 +9,43 @@ use crate::state::{State, Tables};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The version of the encoding. Grows with every change of the shape of what
-/// is encoded. A field that isn't written while it says nothing, and may be
-/// missing, is no such change.
+/// The encoding version. Increment it whenever the shape of encoded data changes. Adding an optional field
+/// that is omitted at its default value doesn't count as a change.
 pub const VERSION: u8 = 3;
 
-/// Bytes that aren't what they should be.
+/// An error decoding a command, result or snapshot. In each variant, `what` names the expected value.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Nothing there.
-    #[error("decode {what}: empty")]
+    #[error("failed to decode {what}: input is empty")]
     Empty {
-        /// What was expected.
         what: &'static str,
     },
-    /// Written by another version of this program.
-    #[error("decode {what}: version {version} is not known; this program knows {VERSION}")]
+    /// The data was written with a different encoding version.
+    #[error("failed to decode {what}: unsupported encoding version {version} (expected {VERSION})")]
     Version {
-        /// What was expected.
         what: &'static str,
-        /// The version that was found.
         version: u8,
     },
-    /// Not of the right shape.
-    #[error("decode {what}")]
+    /// The JSON is malformed or doesn't match the expected type.
+    #[error("failed to decode {what}")]
     Shape {
-        /// What was expected.
         what: &'static str,
-        /// Where and why.
         #[source]
         cause: serde_json::Error,
     },
 }
 
-/// A value that can't be written. Only a defect in this program causes it.
+/// An error encoding a value. Always indicates a bug.
 #[derive(Debug, thiserror::Error)]
-#[error("encode {what}")]
+#[error("failed to encode {what}")]
 pub struct EncodeError {
     what: &'static str,
     #[source]
     cause: serde_json::Error,
 }
 
-/// A command as a log entry's bytes. They have been read back: an entry that can't be read stops every scheduler, each time that it
-/// starts.
-///
-/// # Errors
-/// A value has no representation; a defect.
+/// Encodes a command as a log entry, and verifies that it decodes again. An undecodable entry would stop
+/// every scheduler on every start.
 pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
     let what = "a command";
     let bytes = encode(what, command)?;
@@ -65,34 +55,22 @@ pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
     }
 }
 
-/// A command from a log entry's bytes.
-///
-/// # Errors
-/// The bytes aren't a command of a known version.
+/// Decodes a command from a log entry.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
     decode("a command", bytes)
 }
 
-/// An answer for the scheduler that forwarded the command.
-///
-/// # Errors
-/// A value has no representation; a defect.
+/// Encodes a command's result for the scheduler that forwarded the command.
 pub fn encode_result(result: &Result<Reply, Refusal>) -> Result<Vec<u8>, EncodeError> {
     encode("an outcome", result)
 }
 
-/// An answer from the leader.
-///
-/// # Errors
-/// The bytes aren't an answer of a known version.
+/// Decodes a command's result as received from the leader.
 pub fn decode_result(bytes: &[u8]) -> Result<Result<Reply, Refusal>, DecodeError> {
     decode("an outcome", bytes)
 }
 
-/// The whole replicated state: a snapshot.
-///
-/// # Errors
-/// A value has no representation; a defect.
+/// Encodes the whole replicated state as a snapshot.
 pub fn encode_state(state: &State) -> Result<Vec<u8>, EncodeError> {
     encode_tables(state.tables())
 }
@@ -101,21 +79,16 @@ pub(crate) fn encode_tables(tables: &Tables) -> Result<Vec<u8>, EncodeError> {
     encode("the state", tables)
 }
 
-/// The state from a snapshot.
-///
-/// # Errors
-/// The bytes aren't a state of a known version.
+/// Decodes the replicated state from a snapshot.
 pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
     decode::<Tables>("the state", bytes).map(State::from_tables)
 }
 
-/// Replicas compare a [`fingerprint`] only with one of the same release: another release may write the same state differently.
+/// The Dray release. A [`fingerprint`] is comparable only within one release, because another may encode the
+/// same state differently.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// A number that is equal for states by which the same is decided; the words for people in them may differ.
-///
-/// # Errors
-/// A value has no representation; a defect.
+/// A hash of the parts of the state that affect decisions. Human-readable messages are excluded.
 pub fn fingerprint(state: &State) -> Result<u64, EncodeError> {
     fingerprint_of(state.tables().clone())
 }
@@ -124,8 +97,7 @@ pub(crate) fn fingerprint_of(tables: Tables) -> Result<u64, EncodeError> {
     encode("the state", &tables.without_words()).map(|bytes| digest(&bytes))
 }
 
-/// The digest of an operation's encoding: tells two requests apart that came
-/// with the same id.
+/// The digest of an operation's encoding, used to detect a request id that is reused for a different request.
 pub(crate) fn digest_of(op: &Op) -> u64 {
     encode("an operation", op).map(|bytes| digest(&bytes)).unwrap_or_default()
 }

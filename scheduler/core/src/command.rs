@@ -1,5 +1,5 @@
-//! What may be asked of the cluster. A command is one log entry and holds
-//! all that applying it needs, the leader's time included.
+//! The commands that change the cluster state. Each command is one log entry and contains everything needed
+//! to apply it, including the leader's time.
 
 use crate::level::Level;
 use crate::outcome::Blocked;
@@ -15,559 +15,491 @@ use dray_model::{VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Who wants a balancing plan.
+/// The initiator of a balancing plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trigger {
-    /// The leader, by itself. Quiet hours apply, and nodes without recent usage are left alone.
+    /// The leader's balancer. Quiet hours apply, and nodes without recent usage metrics are skipped.
     Automatic,
-    /// A user, who allows so many migrations.
+    /// A user, with the maximum number of migrations that they allow.
     User(u32),
 }
 
-/// One request, as it is replicated.
+/// A request as it is replicated in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// The leader's clock when it proposed this, in Unix milliseconds.
+    /// The leader's time when it proposed the command, in Unix milliseconds.
     pub now_ms: u64,
-    /// Makes a repetition harmless: the second gets the first's reply.
+    /// Idempotency key. A retry with the same id gets the first request's reply and has no effect.
     pub request_id: Option<String>,
-    /// What to do.
     pub op: Op,
-    /// The user who asks, as their certificate names them. `None`: the cluster itself.
+    /// The requesting user, as named in their certificate. `None` for commands from the cluster itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
 }
 
 impl Command {
-    /// A command that needs no protection against repetition.
+    /// Creates a command without an idempotency key or a user.
     pub fn new(now_ms: u64, op: Op) -> Command {
         Command { now_ms, request_id: None, op, by: None }
     }
 }
 
-/// What to do. The first group comes from users, the second from agents and
-/// the leader's view of them, the third from the planner.
+/// The operation of a [`Command`]. The first group of variants comes from users, the second from agents and
+/// the leader's liveness tracking, and the third from the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
     /// Creates or updates a workload.
     ApplyWorkload {
-        /// Its name.
         name: WorkloadName,
-        /// Its labels.
         labels: Labels,
-        /// What to run.
         spec: Box<WorkloadSpec>,
-        /// Only if this is still the workload's etag.
+        /// Precondition: the workload's current etag must equal this value.
         etag: Option<String>,
     },
-    /// Changes how many tasks a workload has.
+    /// Changes a workload's replica count.
     ScaleWorkload {
-        /// Its name.
         name: WorkloadName,
-        /// How many.
         replicas: u32,
-        /// Only if this is still the workload's etag.
+        /// Precondition: the workload's current etag must equal this value.
         etag: Option<String>,
     },
     /// Replaces a workload's tasks as if its template had changed.
     RestartWorkload {
-        /// Its name.
         name: WorkloadName,
-        /// Only if this is still the workload's etag.
+        /// Precondition: the workload's current etag must equal this value.
         etag: Option<String>,
     },
-    /// Makes a new revision of a workload that is as an earlier one.
+    /// Rolls a workload back by creating a new revision that equals an earlier one.
     UndoWorkload {
-        /// Its name.
         name: WorkloadName,
-        /// Which revision; `None`: the last that was another and hasn't failed.
+        /// The revision to roll back to. Defaults to the latest one that differs from the current one and
+        /// didn't fail.
         to: Option<u64>,
-        /// Only if this is still the workload's etag.
+        /// Precondition: the workload's current etag must equal this value.
         etag: Option<String>,
     },
-    /// Holds a workload's update up, or lets it go on.
+    /// Pauses or resumes a workload's rolling update.
     HoldUpdate {
-        /// Its name.
         name: WorkloadName,
-        /// Which of both.
+        /// `true` to pause the update, `false` to resume it.
         paused: bool,
     },
-    /// Has a task frozen, or lets it run again.
+    /// Pauses (freezes) or unpauses a task.
     PauseTask {
-        /// The task.
         task: TaskId,
-        /// Whether the task is to be frozen.
+        /// `true` to pause the task, `false` to unpause it.
         paused: bool,
     },
-    /// Ends a workload's tasks, then forgets it.
+    /// Stops a workload's tasks, then removes the workload.
     DeleteWorkload {
-        /// Its name.
         name: WorkloadName,
-        /// Only if this is still the workload's etag.
+        /// Precondition: the workload's current etag must equal this value.
         etag: Option<String>,
-        /// Whether its volumes go with it.
+        /// Whether to delete the workload's volumes too.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         volumes: bool,
     },
-    /// Gives up what is in a volume.
+    /// Deletes a volume and its data.
     DeleteVolume {
-        /// The volume.
         id: VolumeId,
     },
-    /// Gives a slot another volume. The volume that it has gets the other one's name.
+    /// Attaches a volume to a slot. The slot's current volume takes the attached volume's old name.
     AttachVolume {
-        /// The volume.
         id: VolumeId,
-        /// Its name from then on.
+        /// The volume's new name.
         to: VolumeId,
     },
-    /// Names the volumes that a user's import has brought to a node.
+    /// Records volumes that a user has imported on a node.
     ImportVolume {
-        /// The node that has them.
+        /// The node that holds the volumes.
         node: NodeName,
         /// Volumes of one slot. If a name is taken, all get the next free number.
         volumes: Vec<ImportedVolume>,
     },
-    /// Lets a task whose node is lost continue from its replica, however far behind that is.
+    /// Fails a task on a lost node over to its volume replica, regardless of replication lag.
     ForceFailover {
-        /// The task.
         task: TaskId,
     },
-    /// Asks for an idle consistency group to be moved to another node.
+    /// Requests that an idle consistency group of volumes be moved to another node.
     MoveVolume {
-        /// A member of the group.
+        /// Any volume of the consistency group.
         id: VolumeId,
-        /// The destination. The group's present node cancels the move.
+        /// The destination. Passing the group's current node cancels a pending move.
         node: NodeName,
     },
-    /// Records an event and changes nothing else: a user is about to enter an object or read its data, or the balancer suggests something.
+    /// Records an event without changing anything else, such as an audit event for a user's access or a
+    /// balancer suggestion.
     RecordEvent {
-        /// The event's object.
         object: String,
-        /// The event's reason.
         reason: String,
-        /// The event's message.
         message: String,
     },
-    /// Changes the labels of a node, whatever its agent says.
+    /// Changes a node's labels, overriding those that its agent reports.
     LabelNode {
-        /// The node.
         node: NodeName,
-        /// What becomes of each label.
+        /// The labels to set or remove.
         changes: LabelChanges,
     },
-    /// Keeps new tasks away from a node.
+    /// Marks a node as unschedulable.
     Cordon {
-        /// The node.
         node: NodeName,
     },
-    /// Lets a node take tasks again; ends a drain.
+    /// Marks a node as schedulable, and ends any drain.
     Uncordon {
-        /// The node.
         node: NodeName,
     },
-    /// Cordons a node and moves its tasks away.
+    /// Cordons a node and migrates its tasks to other nodes.
     Drain {
-        /// The node.
         node: NodeName,
     },
-    /// Asks for a task to be moved. Several are a group: they are frozen
-    /// together, and all of them move or none.
+    /// Requests the migration of tasks. Multiple tasks form a migration group: they are frozen together, and
+    /// either all migrate or none does.
     CreateMigration {
-        /// What moves; at least one.
+        /// The tasks to migrate. Must not be empty.
         tasks: BTreeSet<TaskId>,
-        /// Where to; `None`: the best node there is for each.
+        /// The target node. If `None`, the best node is chosen for each task.
         target: Option<NodeName>,
-        /// What counts instead of the workloads' policies.
+        /// Overrides for the workloads' migration policies.
         overrides: Box<MigrationOverrides>,
-        /// Why, for people: `user`, or `drain of node-1`.
+        /// Human-readable reason, such as `user` or `drain of node-1`.
         reason: String,
-        /// Without a target: where each goes; empty if not all could. Who
-        /// proposes this decides it, so that all replicas agree, whatever their
-        /// version. `None` until the proposer has decided.
+        /// Each task's target node if `target` is `None`; empty if some task has none. The proposer chooses
+        /// the nodes so that schedulers of different versions agree. `None` until the proposer has chosen.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         chosen: Option<BTreeMap<TaskId, NodeName>>,
     },
-    /// Has all replicas go by the rules of the next level.
+    /// Raises the cluster version by one.
     RaiseLevel {
-        /// The next level.
         to: Level,
     },
-    /// Changes nothing, and needs [`Level::TEST_NEXT`]. It stands for an entry that a later release adds.
+    /// A no-op that requires [`Level::TEST_NEXT`]. Simulates an operation added by a later release.
     TestNextLevel,
-    /// Chooses the nodes that answer for all when there is no leader.
+    /// Chooses the witness nodes that agents query when there is no leader.
     ChooseCouncil {
-        /// Its members.
         members: BTreeSet<NodeName>,
     },
-    /// Notes that all nodes know a council: earlier ones are forgotten.
+    /// Drops the witness sets older than one that all nodes have acknowledged.
     SettleCouncil {
-        /// The entry that chose it.
+        /// Index of the log entry that chose the acknowledged witness set.
         since: u64,
     },
-    /// Does the steps of a plan in their order. One that the state has overtaken is left out.
+    /// Applies a batch of planned operations in order, skipping those that are refused.
     Steps {
-        /// The steps.
         steps: Vec<Op>,
     },
-    /// Notes that a node's machine is off for good.
+    /// Marks a node as permanently shut down.
     DeleteNode {
-        /// The node.
         node: NodeName,
-        /// Also if it isn't lost yet, or tasks wait for it.
+        /// Delete the node even if it isn't lost yet, or still has tasks or volumes.
         force: bool,
     },
-    /// Forgets a node that was deleted and is lost.
+    /// Removes a node that is both deleted and lost from the state.
     RemoveNode {
-        /// The node.
         node: NodeName,
     },
-    /// Starts the migrations of a balancing plan. One that is no longer possible is left out.
+    /// Requests the migrations of a balancing plan, skipping those that are no longer possible.
     Rebalance {
-        /// Who has asked for the plan.
         trigger: Trigger,
-        /// The plan, as who proposes this has made it.
+        /// The migrations that the proposer planned.
         chosen: Vec<PlannedMigration>,
     },
-    /// Changes the balancer's settings. What is `None` stays.
+    /// Changes the balancer's settings. Fields that are `None` are left unchanged.
     ConfigureBalancer {
-        /// The mode.
         mode: Option<BalancerMode>,
-        /// The eagerness.
         eagerness: Option<u32>,
-        /// The quiet hours: none or one. A nested `Option` wouldn't survive JSON.
+        /// The quiet hours, as zero or one element. A nested `Option` wouldn't round-trip through JSON.
         quiet_hours: Option<Vec<QuietHours>>,
     },
     /// Adds and removes taints of a node.
     TaintNode {
-        /// The node.
         node: NodeName,
-        /// The taints to add.
         add: BTreeSet<String>,
-        /// The taints to remove.
         remove: BTreeSet<String>,
     },
-    /// Stops tasks to make capacity for one with a higher priority.
+    /// Stops tasks to free capacity for a higher-priority task.
     Preempt(Preemption),
-    /// Changes the replicas of a workload because of its CPU usage.
+    /// Scales a workload based on its CPU usage.
     Autoscale {
-        /// The workload.
         name: WorkloadName,
-        /// Only if this is still the workload's etag.
+        /// Precondition: the workload's current etag must equal this value.
         etag: String,
-        /// How many.
         replicas: u32,
-        /// The numbers behind it, for people.
+        /// Human-readable reason, including the metrics.
         reason: String,
     },
-    /// Ends a migration that isn't decided, and those of its group: the tasks
-    /// stay at their sources.
+    /// Aborts an undecided migration and the rest of its group. The tasks stay on their source nodes.
     AbortMigration {
-        /// The migration.
         id: MigrationId,
-        /// Why, for people.
+        /// Human-readable reason.
         failure: String,
     },
-    /// Names the content of an image, whatever had that name before. Proposed
-    /// when a user's import has reached a node.
+    /// Points an image reference at a digest, replacing any previous one. Proposed once a user's import is
+    /// stored on a node.
     ImportImage {
-        /// The node that has it.
+        /// The node that holds the image.
         node: NodeName,
-        /// The name that workloads use.
+        /// The image name that workloads use.
         reference: String,
-        /// `sha256:<hex>` of its manifest.
+        /// The digest of the image manifest, as `sha256:<hex>`.
         digest: String,
-        /// Bytes of all its blobs.
+        /// Total size of the image's blobs.
         size_bytes: u64,
     },
-    /// Takes an image's name from it: nodes drop its content once nothing needs it.
+    /// Untags an image. Nodes remove its content once nothing uses it.
     DeleteImage {
-        /// The name.
         reference: String,
     },
-    /// Makes or changes a secret. Workloads that use a changed value follow.
+    /// Creates or updates a secret, and propagates changed values to the workloads that use them.
     PutSecret {
-        /// The secret's kind and name.
         id: SecretId,
-        /// The values, which the proposer has encrypted.
+        /// The values, already encrypted by the proposer.
         values: Values,
-        /// What happens if the secret exists.
+        /// What to do if the secret already exists.
         mode: PutMode,
-        /// Workloads that get no revision now, because the user applies them next.
+        /// Workloads that get no new revision now, because the user is about to apply them.
         deferred: BTreeSet<WorkloadName>,
-        /// The Compose project to which the secret belongs if it is new.
+        /// The Compose project that owns the secret, if the secret is new.
         project: String,
     },
-    /// Deletes a secret that nothing uses.
+    /// Deletes an unused secret.
     DeleteSecret {
-        /// The secret's kind and name.
         id: SecretId,
     },
-    /// Has a task's node take a checkpoint of it.
+    /// Requests a checkpoint of a task from its node.
     CreateCheckpoint {
-        /// The task.
         task: TaskId,
-        /// Its name; `None`: one that is free.
+        /// The checkpoint's name. Generated if `None`.
         name: Option<CheckpointName>,
-        /// Whether the task goes on. If not it is stopped, and waits for a
-        /// restore.
+        /// Whether the task keeps running after the checkpoint. Otherwise it is stopped until it is restored.
         leave_running: bool,
-        /// What it builds on.
+        /// The base for an incremental checkpoint.
         base: Option<CheckpointName>,
-        /// Who asks.
         origin: Origin,
     },
-    /// Forgets a checkpoint; one that is being taken fails.
+    /// Deletes a checkpoint, canceling it if it is in progress.
     DeleteCheckpoint {
-        /// The checkpoint.
         name: CheckpointName,
     },
-    /// Makes a task what it was.
+    /// Restores a task from a checkpoint.
     RestoreCheckpoint {
-        /// The checkpoint.
         name: CheckpointName,
-        /// A new workload of this name; `None`: the task that it is of.
+        /// The name of a new workload to restore into. If `None`, the original task is restored.
         as_workload: Option<WorkloadName>,
     },
-    /// Names a checkpoint that a user's import has brought to a node.
+    /// Records a checkpoint that a user has imported on a node.
     ImportCheckpoint {
-        /// The node that has it.
+        /// The node that holds the checkpoint file.
         node: NodeName,
-        /// Its name.
         name: CheckpointName,
-        /// Of what it is.
+        /// The task and spec that the checkpoint was taken of.
         subject: Box<Subject>,
-        /// The file.
         file: CheckpointFile,
-        /// What was measured when it was taken.
+        /// Statistics from when the checkpoint was taken.
         figures: CheckpointFigures,
-        /// What a node must be able to do to restore it.
+        /// The capabilities that a node needs to restore the checkpoint.
         needs: Box<Capabilities>,
     },
 
-    /// An agent begins a session: its node is ready. The entry's index is the
-    /// session's number, and the reply tells it.
+    /// Starts an agent session and marks its node as ready. The session number is the entry's index, and is
+    /// returned in the reply.
     RegisterNode {
-        /// The node.
         name: NodeName,
-        /// What the agent says of it.
+        /// The node's description, as reported by its agent.
         about: Box<About>,
     },
-    /// The leader no longer hears from a node. Without effect if the node has
-    /// begun another session since.
+    /// Marks a node as lost because its heartbeats stopped. Has no effect if the node has started another
+    /// session since.
     LoseNode {
-        /// The node.
         node: NodeName,
-        /// The session that fell silent.
+        /// The session whose heartbeats stopped.
         session: u64,
     },
-    /// Records warnings of a node's agent as events of that node.
+    /// Records an agent's warnings as events of its node.
     RecordWarnings {
-        /// The node.
         node: NodeName,
-        /// The session in which the agent sent them.
+        /// The session in which the agent sent the warnings.
         session: u64,
         /// The reason and the message of each warning.
         warnings: Vec<(String, String)>,
     },
-    /// Notes that the leader misses a node's heartbeats, or hears them again.
+    /// Records that a node's heartbeats have stopped arriving, or have resumed.
     NoteSilence {
-        /// The node.
         node: NodeName,
-        /// The session whose heartbeats are meant.
+        /// The session that the heartbeats belong to.
         session: u64,
         /// Whether the heartbeats are missing.
         silent: bool,
     },
-    /// What a node observed.
+    /// Applies a status report from a node's agent.
     Report {
-        /// The node.
         node: NodeName,
-        /// The session in which it said so.
+        /// The session in which the agent sent the report.
         session: u64,
-        /// Its tasks that changed.
+        /// Status of the node's tasks that changed.
         tasks: Vec<TaskReport>,
-        /// Its parts in migrations that changed.
+        /// The node's progress in migrations.
         migrations: Vec<MigrationReport>,
-        /// Its images that changed.
+        /// Images that the node added or removed.
         images: Vec<ImageReport>,
-        /// Its checkpoints that changed.
+        /// Changes to the node's checkpoints.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         checkpoints: Vec<CheckpointReport>,
-        /// Whether it has no file of any other checkpoint.
+        /// Whether `checkpoints` lists all checkpoint files on the node.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         all_checkpoints: bool,
-        /// The directories of volumes that it has removed, as it was told.
+        /// The volume directories that the node has removed as assigned.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         discarded_volumes: Vec<VolumeDir>,
-        /// Snapshots that its replicas have stored, and replicas that it fails to update.
+        /// Snapshots that the node's volume replicas have stored, and replication failures.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         copies: Vec<CopyReport>,
-        /// Whether its disk is nearly full. `None`: unchanged.
+        /// Whether the node's disk is nearly full. `None` if unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         disk_pressure: Option<bool>,
     },
 
-    /// Fills a slot of a workload with a task.
+    /// Creates the task for one slot of a workload.
     CreateTask {
-        /// The workload.
         workload: WorkloadName,
-        /// The slot.
         slot: u32,
     },
-    /// Gives a task that nobody may run to a node, at a new epoch and the
-    /// workload's present revision.
+    /// Assigns an unowned task to a node, with a new epoch and the workload's current revision.
     Place {
-        /// The task.
         task: TaskId,
-        /// Its owner to be.
         node: NodeName,
     },
-    /// Has a node keep the replica of a consistency group. A complete replica elsewhere is retired.
+    /// Starts replicating a consistency group of volumes to a node. A complete replica on another node is
+    /// retired.
     CopyVolume {
-        /// A member of the group.
+        /// Any volume of the consistency group.
         id: VolumeId,
-        /// The node.
         node: NodeName,
     },
-    /// Gives up the replicas of a consistency group.
+    /// Stops replicating a consistency group of volumes, and discards its replicas.
     EndCopy {
-        /// A member of the group.
+        /// Any volume of the consistency group.
         id: VolumeId,
     },
-    /// Records why the replica of a consistency group is behind or missing.
+    /// Records why the replica of a consistency group is lagging or missing.
     NoteReplicationError {
-        /// A member of the group.
+        /// Any volume of the consistency group.
         id: VolumeId,
-        /// The reason, for users.
+        /// Human-readable reason.
         reason: String,
     },
-    /// Makes the in-sync replica of an idle consistency group its primary.
+    /// Promotes the in-sync replica of an idle consistency group to primary.
     PromoteReplica {
-        /// A member of the group.
+        /// Any volume of the consistency group.
         id: VolumeId,
     },
-    /// Lets a task go on from the second copies of its volumes, whose node is lost.
+    /// Fails a task over to its volume replicas because the primary's node is lost.
     TakeOver {
-        /// The task.
         task: TaskId,
     },
-    /// It is a migration's turn, and its group's: the nodes begin.
+    /// Starts a queued migration and the rest of its group.
     ReserveMigration {
-        /// The migration, or the first of a group.
+        /// The migration, or the first member of a group.
         id: MigrationId,
-        /// How many moves each of its nodes may take part in at a time.
+        /// Maximum number of concurrent migrations for each node involved.
         limits: BTreeMap<NodeName, u32>,
-        /// And how many at a time may be between the same two nodes; none: as
-        /// many as these may. Not written then, as before there was a limit.
+        /// Maximum number of concurrent migrations between the same two nodes. If `None`, only `limits`
+        /// applies, and the field is omitted as in older entries.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         link_limit: Option<u32>,
     },
-    /// A migration, and its group, hasn't converged in time: the task is
-    /// frozen all the same.
+    /// Freezes the tasks of a migration and its group although pre-copy didn't converge before the timeout.
     ForceMigration {
-        /// The migration, or any of a group.
+        /// The migration, or any member of a group.
         id: MigrationId,
     },
-    /// Notes that a drain has nothing more to move.
+    /// Records that a drain has no more tasks that it can migrate.
     SettleDrain {
-        /// The node.
         node: NodeName,
-        /// The tasks that can't leave, and why.
+        /// The tasks that can't leave the node, with reasons.
         blocked: Vec<Blocked>,
     },
-    /// A checkpoint has not been taken in time.
+    /// Fails a checkpoint that has exceeded its deadline.
     FailCheckpoint {
-        /// The checkpoint.
         name: CheckpointName,
-        /// Why, for people.
+        /// Human-readable reason.
         failure: String,
     },
-    /// Lets go the nodes that have a checkpoint's file and aren't to: they delete it, and from now on they don't count as
-    /// having it, whenever they say so.
+    /// Releases checkpoint files from nodes that no longer need to hold them. These nodes delete the files,
+    /// and stop counting as holders as of this entry.
     ReleaseFiles,
-    /// Asks a task's owner to end it.
+    /// Requests that a task's node stop it.
     StopTask {
-        /// The task.
         task: TaskId,
     },
-    /// Forgets a task that nobody may run.
+    /// Removes an unowned task from the state.
     RemoveTask {
-        /// The task.
         task: TaskId,
     },
     /// Puts the cluster on hold, because a node has seen an entry that this log lacks.
     HoldCluster {
-        /// The node.
         node: NodeName,
-        /// The position that it has seen.
+        /// The log position that the node has seen.
         seen: dray_model::LogPosition,
     },
-    /// Records volumes that a node has and the log doesn't know, so that users can see, export, attach and delete them.
+    /// Records volumes that exist on a node but not in the log, so that users can list, export, attach and
+    /// delete them.
     RecordVolumes {
-        /// The node.
         node: NodeName,
         /// The volumes, by directory.
         volumes: BTreeMap<VolumeDir, dray_model::volume::StoredVolume>,
     },
-    /// Ends a hold: the operator accepts this log, in a new generation.
+    /// Ends a hold: the operator accepts the current log, which starts a new generation.
     ResumeCluster,
-    /// Has every replica take a snapshot at this entry, for [`Op::Compare`]. Proposed by [`crate::Replica`] itself.
+    /// Makes every scheduler snapshot its state at this entry, for [`Op::Compare`]. Proposed by
+    /// [`crate::Replica`] itself.
     TakeSnapshot,
-    /// Has every replica compare its snapshot with the leader's: one that
-    /// differs stops. Proposed by [`crate::Replica`] itself.
+    /// Makes every scheduler compare its snapshot with the leader's, and stop if they differ. Proposed by
+    /// [`crate::Replica`] itself.
     Compare {
-        /// The release that has computed the digest; others compare nothing.
+        /// The release that computed the digest. Schedulers of other releases skip the comparison.
         release: String,
-        /// The snapshot's index.
+        /// The snapshot's log index.
         index: u64,
-        /// The digest of its bytes.
+        /// The snapshot's digest.
         digest: u64,
     },
-    /// Notes that all tasks of a workload run its present revision, and are ready.
+    /// Completes a rolling update: all tasks of the workload run its current revision and are ready.
     SettleUpdate {
-        /// Its name.
         workload: WorkloadName,
-        /// The revision.
         revision: u64,
     },
-    /// A task of a new revision has failed: the one before comes back, or the update stops.
+    /// Fails a rolling update because a task of the new revision failed. The workload is rolled back, or the
+    /// update is paused.
     FailUpdate {
-        /// The workload's name.
         workload: WorkloadName,
-        /// The revision.
         revision: u64,
-        /// What has failed. Who proposes this adds what the task has printed.
+        /// The task failure. The proposer adds the task's last log lines.
         failure: Box<Failure>,
     },
-    /// Begins a run of a job that is due.
+    /// Starts a cron job's run that is due.
     BeginRun {
-        /// The workload's name.
         workload: WorkloadName,
-        /// When it was due, in Unix milliseconds.
+        /// The run's scheduled time, in Unix milliseconds.
         due_ms: u64,
     },
-    /// Leaves out a run of a job that is due.
+    /// Skips a cron job's run that is due.
     SkipRun {
-        /// The workload's name.
         workload: WorkloadName,
-        /// When it was due, in Unix milliseconds.
+        /// The run's scheduled time, in Unix milliseconds.
         due_ms: u64,
-        /// Why, for people.
+        /// Human-readable reason.
         why: String,
     },
-    /// Notes that a run of a job has ended.
+    /// Records that a job's run has finished.
     EndRun {
-        /// The workload's name.
         workload: WorkloadName,
         /// The run's revision.
         revision: u64,
-        /// Why it has failed, if it has. Who proposes this adds what the task has printed.
+        /// The failure, if the run failed. The proposer adds the task's last log lines.
         failure: Option<Box<Failure>>,
     },
-    /// Forgets a workload that was deleted and has no tasks left.
+    /// Removes a deleted workload that has no tasks left.
     RemoveWorkload {
-        /// Its name.
         name: WorkloadName,
     },
 }
@@ -575,20 +507,18 @@ pub enum Op {
 /// One migration of a balancing plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedMigration {
-    /// The task.
     pub task: TaskId,
-    /// Where it goes.
     pub target: NodeName,
-    /// What the migration is for, with the numbers.
+    /// Human-readable reason for the migration, including the metrics.
     pub reason: String,
 }
 
-/// Tasks of one node that have to give way.
+/// A decision to stop tasks on one node in favor of a higher-priority task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preemption {
-    /// The task that waits.
+    /// The higher-priority task that needs the capacity.
     pub pending: TaskId,
-    /// Their node.
+    /// The node that runs the victims.
     pub node: NodeName,
     /// The tasks to stop.
     pub victims: Vec<TaskId>,
@@ -597,17 +527,16 @@ pub struct Preemption {
 /// A volume that an import has stored on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportedVolume {
-    /// The name that the user asked for.
+    /// The volume name that the user requested.
     pub id: VolumeId,
-    /// Where it is on the node.
+    /// The volume's directory on the node.
     pub dir: VolumeDir,
-    /// The size of its file system.
+    /// The size of the volume's file system.
     pub size_bytes: u64,
 }
 
 impl Op {
-    /// What was asked for, without what was decided about it since: the same
-    /// for a request that is repeated.
+    /// The operation without the proposer's choices, so that retries of the same request compare equal.
     pub(crate) fn as_asked(&self) -> Op {
         let mut asked = self.clone();
         if let Op::CreateMigration { chosen, .. } = &mut asked {
@@ -621,7 +550,7 @@ impl Op {
 }
 
 impl Op {
-    /// The level at which this may first be put into the log.
+    /// The minimum cluster version at which this operation may be appended to the log.
     pub fn needs(&self) -> Level {
         if matches!(self, Op::TestNextLevel) { Level::TEST_NEXT } else { Level::FIRST }
     }

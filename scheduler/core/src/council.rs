@@ -1,55 +1,55 @@
-//! Who answers when there is no leader.
+//! Witness nodes, which agents query when there is no leader.
 //!
-//! An agent that hears from no leader asks other nodes whether they do, before its lease runs out ([`crate::liveness`] has
-//! the whole argument). In a small cluster it asks all of them. In a large one that would cost the square of the nodes, so
-//! a **council** of [`SEATS`] nodes answers for all: each node is told who they are, and asks only these.
+//! An agent that has lost contact with the leader asks other nodes whether they have too, before its lease
+//! expires (see [`crate::liveness`] for the safety argument). Asking all nodes would cost O(n²) messages in a
+//! large cluster, so each node asks only a **witness set** of up to [`SEATS`] nodes.
 //!
-//! A council changes when one of its members is lost or deleted, or when there are more nodes than before. A node may go by
-//! an earlier one until it has said that it knows a later one. So earlier councils are kept until all nodes have said so.
+//! The witness set changes when a member is lost or deleted, or when nodes join. A node may use an older set
+//! until it has acknowledged a newer one, so older sets are kept until all nodes have done so.
 
 use dray_model::ids::NodeName;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many nodes a council has, if there are as many. More than half of them can fail together only if a large part of the
-/// cluster does.
+/// Size of the witness set, if the cluster has that many nodes. Large enough that a majority of witnesses
+/// fails only if a large part of the cluster does.
 pub const SEATS: usize = 15;
 
-/// How many earlier councils are kept at most. No other council is chosen as long as there are so many.
+/// Maximum number of older witness sets kept. No new set is chosen while this limit is reached.
 const KEPT: usize = 8;
 
-/// The present council, and earlier ones that some node may still go by.
+/// The current witness set, and older sets that some node may still use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Councils {
-    /// By the entry that chose it.
+    /// Witness sets, keyed by the index of the log entry that chose them.
     by_entry: BTreeMap<u64, BTreeSet<NodeName>>,
 }
 
 impl Councils {
-    /// The members of the present council.
+    /// The members of the current witness set.
     pub fn present(&self) -> impl Iterator<Item = &NodeName> {
         self.by_entry.values().next_back().into_iter().flatten()
     }
 
-    /// The entry that chose the present council.
+    /// Index of the log entry that chose the current witness set.
     pub fn since(&self) -> u64 {
         self.by_entry.keys().next_back().copied().unwrap_or_default()
     }
 
-    /// Whether a node is a member of the present council.
+    /// Whether a node is in the current witness set.
     pub fn seats(&self, node: &NodeName) -> bool {
         self.by_entry.values().next_back().is_some_and(|members| members.contains(node))
     }
 
-    /// The councils that a node may go by, if the assignment that it has is of this generation.
+    /// The witness sets that a node may be using if it has acknowledged the assignment of this generation.
     pub fn known_at(&self, generation: u64) -> impl Iterator<Item = &BTreeSet<NodeName>> {
         let first = self.by_entry.range(..=generation).next_back().map_or(0, |(since, _)| *since);
         self.by_entry.range(first..).map(|(_, members)| members)
     }
 
-    /// The latest council that every node knows that has an assignment of this generation or a later one, if there are
-    /// earlier ones to forget.
+    /// Index of the newest witness set known to all nodes with an assignment of this generation or later.
+    /// `None` if there are no older sets to prune.
     pub(crate) fn settled_at(&self, generation: u64) -> Option<u64> {
         let known = self.by_entry.range(..=generation).next_back().map(|(since, _)| *since);
         known.filter(|since| self.by_entry.keys().next() != Some(since))

@@ -1,12 +1,10 @@
-//! The scheduler's decisions: what may be asked ([`command`]), what is
-//! replicated ([`state`]), how a request changes it ([`apply()`]), what to do
-//! next ([`plan()`]), which tasks to migrate ([`balance`]), what a node is told ([`assignment()`]), whom the leader
-//! hears from ([`liveness`]), and one voter of the Raft group ([`replica`]).
-//! Schedulers of different versions agree by a [`level`].
+//! The scheduler's decision logic: commands ([`command`]), the replicated state ([`state`]), the state
+//! machine ([`apply()`]), the planner ([`plan()`]), load balancing ([`balance`]), node assignments
+//! ([`assignment()`]), failure detection ([`liveness`]), and a Raft voter ([`replica`]). Schedulers of
+//! different releases agree on a cluster version ([`level`]).
 //!
-//! Nothing here does I/O or reads a clock: time, seeds and bytes are
-//! arguments, results are values. The same commands in the same order make
-//! the same state on every replica.
+//! This crate does no I/O and reads no clock: time, seeds and bytes are arguments, and results are values.
+//! The same commands in the same order produce the same state on every scheduler.
 
 #![forbid(unsafe_code)]
 #![warn(clippy::wildcard_enum_match_arm)]

@@ -1,36 +1,32 @@
-//! Whom the leader hears from. Lives in the leader's memory only; what is
-//! replicated is the change from ready to lost and back.
+//! Failure detection for nodes. Heartbeats are tracked only in the leader's memory; only changes of a node's
+//! status are replicated.
 //!
-//! **Why a lease is safe.** An agent runs a task that may restart elsewhere
-//! until `lease_ms` after it *sent* the last heartbeat that was acknowledged.
-//! A node is lost when the leader has heard nothing for `loss_ms`, which is
-//! longer, and counts from the *arrival* of the last heartbeat or, for a new
-//! leader, from its election. So the lease has run out before the loss can be
-//! proposed, if these rules are kept:
+//! **Why a lease is safe.** An agent runs a task that may restart elsewhere until `lease_ms` after it *sent*
+//! the last acknowledged heartbeat. The leader declares a node lost after a longer silence, `loss_ms`,
+//! counted from the *arrival* of the last heartbeat or, for a new leader, from its election. So the lease
+//! expires before the loss can be proposed, given these rules:
 //!
-//! - the leader acknowledges a heartbeat only after a read index that it
-//!   asked for *after* the heartbeat arrived: a deposed leader that doesn't
-//!   know it yet can't extend a lease past its successor's election;
-//! - once it has decided that a session is lost, it acknowledges nothing more
-//!   in it and closes it ([`Tracker::heartbeat`] says so); the node begins
-//!   another, and a verdict on the old one that is still on its way through
-//!   the log is void;
-//! - an agent thaws what a lease froze only after it has received the full
-//!   assignment of its new session.
+//! - The leader acknowledges a heartbeat only after a read index that it requested *after* the heartbeat
+//!   arrived. A deposed leader that doesn't know it yet thus can't extend a lease past its successor's
+//!   election.
+//! - Once the leader considers a session lost, it acknowledges nothing more in it and closes it (see
+//!   [`Tracker::heartbeat`]). The node starts a new session, which invalidates any pending command that marks
+//!   the old one as lost.
+//! - An agent thaws containers frozen by an expired lease only after it has received the full assignment of
+//!   its new session.
 //!
-//! **When all schedulers are gone** containers must not notice. Agents that
-//! reach more than half of all nodes, none of which was in touch with a
-//! leader for a whole lease, may extend a lease that has not run out yet. So a
-//! leader declares a node lost only while it is, and for longer than a lease
-//! has been, in touch with at least half of the nodes that this node knows:
-//! one of them is among any more than half, and says so.
+//! **When all schedulers are down**, containers must keep running. An agent may extend an unexpired lease if
+//! it reaches more than half of all nodes and none of them has had contact with a leader for a whole lease.
+//! So a leader declares a node lost only while it has been in contact, for longer than a lease, with at least
+//! half of the nodes that this node knows. Any majority that the node reaches then includes one of them,
+//! which reports the leader.
 //!
-//! In a large cluster a [council] of a few nodes answers for all, and "all nodes" above means its members.
-//! A silent node may go by the council that it was told last or by any later one: the leader must be in touch with half of
-//! each. A node that is no member counts itself all the same when it counts answers. So the leader must hear *more* than
-//! half of a council of which the silent node is no member.
+//! In a large cluster a small witness set (see [`council`]) stands in for "all nodes" above. A silent node
+//! may use the last witness set it acknowledged or any later one, so the leader must be in contact with half
+//! of each. A node that isn't a witness still counts itself when it counts responses, so the leader must be
+//! in contact with *more* than half of a set that doesn't include the silent node.
 //!
-//! A node whose machine is off for good, as the user said who deleted it, is in touch with nobody: it never counts.
+//! A deleted node never counts, because the user has declared its machine permanently shut down.
 
 pub(crate) mod council;
 
@@ -40,15 +36,14 @@ use dray_model::ids::NodeName;
 use dray_model::{Liveness, Node};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Timing of heartbeats.
+/// Heartbeat interval, lease duration and node loss timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// How often an agent sends one.
+    /// Interval between an agent's heartbeats.
     pub heartbeat_ms: u64,
-    /// How long an agent may run leased tasks after it sent one that was
-    /// acknowledged.
+    /// How long an agent may run leased tasks after sending a heartbeat that was acknowledged.
     pub lease_ms: u64,
-    /// How long the leader waits for one before the node is lost.
+    /// How long the leader waits for a heartbeat before it declares the node lost.
     pub loss_ms: u64,
 }
 
@@ -59,14 +54,14 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Whether a lease always ends before a loss: a quarter of the lease is
-    /// allowed for clocks that run at different speeds and for freezing.
+    /// Whether a lease always expires before the node is declared lost, with a margin of a quarter lease for
+    /// clock drift and for freezing containers.
     pub fn is_safe(self) -> bool {
         self.lease_ms + self.lease_ms / 4 <= self.loss_ms && self.heartbeat_ms * 2 <= self.lease_ms
     }
 }
 
-/// When the leader last heard from each node.
+/// Tracks when the leader last received a heartbeat from each node.
 #[derive(Debug, Clone)]
 pub struct Tracker {
     timing: Timing,
@@ -74,43 +69,44 @@ pub struct Tracker {
     sessions: BTreeMap<NodeName, Session>,
 }
 
-/// A session that began, or was judged, under this leader.
+/// The leader's view of one agent session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Session {
     number: u64,
-    /// Since when it has been heard from without a gap; `None`: it hasn't.
+    /// Start of the current gap-free series of heartbeats. `None` if this leader hasn't heard from the
+    /// session.
     since_ms: Option<u64>,
     heard_ms: u64,
-    /// The generation of the assignment that the node goes by.
+    /// Generation of the assignment that the node has acknowledged.
     told: u64,
-    /// Judged: nothing in it counts any more.
+    /// Whether the session was declared lost. Its heartbeats are then rejected.
     lost: bool,
 }
 
-/// The members of a council that aren't given up, and those of them that the leader is in touch with.
+/// Counts for one witness set: the members that aren't deleted, and those of them in steady contact with the
+/// leader.
 #[derive(Debug, Clone, Copy)]
 struct Seats {
     known: usize,
     heard: usize,
 }
 
-/// What to do about a heartbeat.
+/// How the leader should respond to a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Beat {
-    /// Acknowledge it once the leader has confirmed that it leads.
+    /// Acknowledge the heartbeat once leadership has been confirmed.
     Acknowledge,
-    /// Close the session: the node has to register again.
+    /// Close the session. The node must register again.
     Close,
 }
 
 impl Tracker {
-    /// A leader's tracker begins with its election. Times are of the leader's
-    /// monotonic clock, in milliseconds.
+    /// Creates the tracker of a newly elected leader. Times are milliseconds on the leader's monotonic clock.
     pub fn new(timing: Timing, elected_ms: u64) -> Tracker {
         Tracker { timing, elected_ms, sessions: BTreeMap::new() }
     }
 
-    /// A registration has been applied: the session has begun.
+    /// Records the start of a session, after its registration has been applied.
     pub fn registered(&mut self, node: &NodeName, number: u64, now_ms: u64) {
         let over = |old: &Session| old.number > number || (old.number == number && old.lost);
         if !self.sessions.get(node).is_some_and(over) {
@@ -119,8 +115,8 @@ impl Tracker {
         }
     }
 
-    /// A heartbeat has arrived in a session that began under this leader, from
-    /// a node that goes by an assignment of this generation.
+    /// Records a heartbeat in a session that started under this leader. `told` is the generation of the
+    /// node's current assignment.
     pub fn heartbeat(&mut self, node: &NodeName, session: u64, told: u64, now_ms: u64) -> Beat {
         let gap_ms = self.timing.lease_ms / 2;
         match self.sessions.get_mut(node) {
@@ -135,8 +131,8 @@ impl Tracker {
         }
     }
 
-    /// The commands that declare nodes lost as of now, and that change the council.
-    /// Repeated until the state says so, in case a proposal was dropped.
+    /// Returns the commands that mark nodes as lost and update the witness set. Each is returned again until
+    /// the state reflects it, in case a proposal was dropped.
     pub fn verdicts(&mut self, state: &State, now_ms: u64) -> Vec<Op> {
         let mut verdicts = Vec::new();
         let seats: Vec<Seats> =
@@ -151,7 +147,8 @@ impl Tracker {
         verdicts
     }
 
-    /// The session of a node. One that this leader has not seen begin is as old as itself.
+    /// Returns a node's session, tracking it if necessary. For a session that started under an earlier
+    /// leader, silence counts from this leader's election.
     fn meet(&mut self, node: &NodeName, number: u64) -> Session {
         if let Some(known) = self.sessions.get(node) {
             return *known;
@@ -162,11 +159,11 @@ impl Tracker {
         unseen
     }
 
-    /// Whether a session is lost; if it is, it stays so.
+    /// Decides whether a session is lost. The decision is final.
     fn judge(&mut self, state: &State, node: &Node, session: Session, seats: &[Seats], now_ms: u64) -> bool {
         let silent = now_ms.saturating_sub(session.heard_ms) >= self.timing.loss_ms;
         let lost = session.lost || (silent && (node.deleting || self.hears_enough(state, node, seats)));
-        // The state may not hold a session yet that has just begun.
+        // A session that has just started may not be in the state yet.
         let lost = lost && state.session(&node.name) == Some(session.number);
         if lost && let Some(session) = self.sessions.get_mut(&node.name) {
             session.lost = true;
@@ -174,8 +171,8 @@ impl Tracker {
         lost
     }
 
-    /// Whether a silent node can't renew its leases by itself: among those that it would ask there is one that this leader
-    /// is in touch with.
+    /// Whether the leader is in contact with enough witnesses that the silent node can't renew its leases on
+    /// its own.
     fn hears_enough(&self, state: &State, silent: &Node, seats: &[Seats]) -> bool {
         let told = self.sessions.get(&silent.name).map_or(0, |session| session.told);
         let known = state.councils().known_at(told).count();
@@ -186,7 +183,8 @@ impl Tracker {
         })
     }
 
-    /// How much of a council this leader is in touch with. The same for every silent node, of which there may be thousands.
+    /// Counts the witnesses that this leader is in contact with. Computed once for all silent nodes, of which
+    /// there may be thousands.
     fn seats(&self, state: &State, council: &BTreeSet<NodeName>, now_ms: u64) -> Seats {
         let is_on = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
         let known = council.iter().filter(is_on).count();
@@ -194,8 +192,7 @@ impl Tracker {
         Seats { known, heard }
     }
 
-    /// Whether this leader is, and has been for longer than a lease, in touch
-    /// with a node.
+    /// Whether this leader has been in continuous contact with a node for longer than a lease, and still is.
     fn is_steady(&self, node: &NodeName, now_ms: u64) -> bool {
         let lease_ms = self.timing.lease_ms + self.timing.lease_ms / 4;
         self.sessions.get(node).is_some_and(|session| {
@@ -205,8 +202,8 @@ impl Tracker {
         })
     }
 
-    /// Once all nodes know a later council, earlier ones are forgotten. A node that is lost is told before it runs anything
-    /// again.
+    /// Returns the command that prunes older witness sets once all ready nodes have acknowledged a newer one.
+    /// A lost node receives the current set before it runs anything again.
     fn settle(&self, state: &State) -> Option<Op> {
         state.councils().settled_at(u64::MAX)?;
         let live = state.nodes().values().filter(|node| node.liveness == Liveness::Ready && !node.deleting);
@@ -215,7 +212,7 @@ impl Tracker {
         Some(Op::SettleCouncil { since })
     }
 
-    /// The nodes that should be heard from, and aren't.
+    /// The ready nodes from which no heartbeat has arrived within half a lease.
     pub fn silent(&self, state: &State, now_ms: u64) -> BTreeSet<NodeName> {
         let is_heard = |node: &&Node| {
             self.age_ms(&node.name, now_ms).is_some_and(|age_ms| age_ms < self.timing.lease_ms / 2)
@@ -224,12 +221,13 @@ impl Tracker {
         ready.filter(|node| !is_heard(node)).map(|node| node.name.clone()).collect()
     }
 
-    /// The commands that tell users which nodes are silent. They come before a node's lease ends and its tasks are frozen.
+    /// Returns the commands that mark nodes as silent or no longer silent. Users thus see a warning before a
+    /// node's lease expires and its tasks are frozen.
     pub fn silences(&self, state: &State, now_ms: u64) -> Vec<Op> {
         let news = |node: &Node| {
             let session = self.sessions.get(&node.name).filter(|session| !session.lost)?;
             let is_late = now_ms.saturating_sub(session.heard_ms) >= self.timing.lease_ms / 4 * 3;
-            // An election is no word from a node.
+            // A silent node stays silent across an election until the new leader hears from it.
             let silent = is_late || (node.silent && session.since_ms.is_none());
             (silent != node.silent).then(|| Op::NoteSilence {
                 node: node.name.clone(),
@@ -241,7 +239,7 @@ impl Tracker {
         ready.filter_map(news).collect()
     }
 
-    /// How long ago this leader heard from a node, if it did.
+    /// Time since this leader last heard from a node. `None` if it never did, or if the session is lost.
     pub fn age_ms(&self, node: &NodeName, now_ms: u64) -> Option<u64> {
         let heard = |session: &&Session| !session.lost && session.since_ms.is_some();
         let session = self.sessions.get(node).filter(heard)?;
@@ -249,7 +247,7 @@ impl Tracker {
     }
 }
 
-/// Chooses another council, if there is a better one.
+/// Returns the command that replaces the witness set, if a better one exists.
 fn choose(state: &State) -> Option<Op> {
     council::better(state).map(|members| Op::ChooseCouncil { members })
 }
@@ -265,7 +263,7 @@ mod tests {
         verdicts.filter_map(name).collect()
     }
 
-    /// A tracker and the sessions of its cluster's nodes.
+    /// A tracker together with the state of a test cluster.
     struct Bench {
         state: State,
         tracker: Tracker,
@@ -289,7 +287,7 @@ mod tests {
             self.tracker.heartbeat(&node, session, self.state.applied(), now_ms)
         }
 
-        /// Beats once a second, from one time up to another.
+        /// Sends a heartbeat every second from `from_ms` to `to_ms`.
         fn beats_on(&mut self, node: &str, from_ms: u64, to_ms: u64) {
             (from_ms..=to_ms)
                 .step_by(1000)
@@ -315,11 +313,11 @@ mod tests {
         let mut bench = Bench::new(3, 0);
         bench.registers("node-1", 0);
         bench.beats_on("node-1", 0, 60_000);
-        assert!(bench.lost(60_000).is_empty(), "one of three");
+        assert!(bench.lost(60_000).is_empty(), "in contact with one of three nodes");
         bench.registers("node-2", 60_000);
         bench.beats_on("node-1", 61_000, 68_000);
         bench.beats_on("node-2", 61_000, 68_000);
-        assert!(bench.lost(68_000).is_empty(), "two, but not for long enough");
+        assert!(bench.lost(68_000).is_empty(), "in contact with two nodes, but not for long enough");
         bench.beats("node-1", 69_000);
         bench.beats("node-2", 69_000);
         assert_eq!(bench.lost(69_000), ["node-3"]);
@@ -330,12 +328,12 @@ mod tests {
         let mut bench = Bench::new(4, 0);
         bench.registers("node-1", 0);
         bench.beats_on("node-1", 0, 60_000);
-        assert!(bench.lost(60_000).is_empty(), "one of four");
+        assert!(bench.lost(60_000).is_empty(), "in contact with one of four nodes");
         for deleted in ["node-2", "node-3"] {
             let op = Op::DeleteNode { node: deleted.parse().unwrap(), force: true };
             testing::run(&mut bench.state, op).unwrap();
         }
-        assert_eq!(bench.lost(60_000), ["node-2", "node-3", "node-4"], "one of two");
+        assert_eq!(bench.lost(60_000), ["node-2", "node-3", "node-4"], "in contact with one of two nodes");
     }
 
     #[test]
@@ -350,10 +348,10 @@ mod tests {
             bench.registers(node, 0);
             bench.beats_on(node, 1_000, 30_000);
         }
-        assert!(bench.lost(30_000).is_empty(), "the first two may know only each other");
+        assert!(bench.lost(30_000).is_empty(), "node-1 and node-2 may know only each other");
         bench.registers("node-2", 30_000);
         bench.beats_on("node-2", 31_000, 60_000);
-        assert_eq!(bench.lost(60_000), ["node-1"], "a node outside the council needs more than half of it");
+        assert_eq!(bench.lost(60_000), ["node-1"], "losing a non-witness requires more than half of the witnesses");
     }
 
     #[test]
@@ -366,11 +364,11 @@ mod tests {
         bench.beats_on("node-2", 1_000, 20_000);
         assert_eq!(bench.lost(20_000), ["node-1"]);
         assert_eq!(bench.beats("node-1", 20_001), Beat::Close);
-        assert_eq!(bench.lost(20_002), ["node-1"], "until the state says so");
+        assert_eq!(bench.lost(20_002), ["node-1"], "the command is repeated until it is applied");
         bench.tracker.registered(&node, session + 9, 20_003);
         assert_eq!(bench.tracker.heartbeat(&node, session, 0, 20_004), Beat::Close);
         assert_eq!(bench.tracker.heartbeat(&node, session + 9, 0, 20_004), Beat::Acknowledge);
-        assert!(bench.lost(20_005).is_empty(), "the verdict was on another session");
+        assert!(bench.lost(20_005).is_empty(), "only the previous session was lost");
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! The cost model: what the load on a node costs. Placement, drains and the balancer all compare nodes by it.
+//! The cost model for node load. Placement, drains and the balancer all use it to compare nodes.
 //!
-//! A node costs nothing up to 80 % of its capacity. Above that it costs the square of the excess, averaged over three hours of
-//! history in which recent samples weigh most. The unit is cores that wait: on a full node, one more core of demand costs one.
-//! So an idle, uneven cluster costs nothing, and tasks that peak together cost more together than apart.
+//! Load costs nothing up to 80% of a node's capacity (the knee). Above that, the cost is the square of the
+//! excess, averaged over three hours of history with recent samples weighted most. The unit is cores of unmet
+//! demand: on a full node, one more core of demand costs one. As a result, an idle but uneven cluster costs
+//! nothing, and tasks that peak at the same time cost more on one node than apart.
 
 mod metrics;
 
@@ -13,14 +14,15 @@ use dray_model::resources::Amounts;
 use dray_model::usage::{SAMPLES, SATURATED, Series, UNMET_DEMAND, millis};
 use std::collections::BTreeMap;
 
-/// The share of a node's capacity from which on load costs something.
+/// Fraction of a node's capacity above which load has a cost.
 pub const KNEE: f32 = 0.8;
-/// No task migrates to a node whose memory would then be fuller than this.
+/// Maximum fraction of the target node's memory that may be in use after a migration.
 const MEMORY_LIMIT: f32 = 0.95;
-/// How much worse a shortage of memory is than one of CPU: the kernel kills for it.
+/// Weight of a memory shortage relative to a CPU shortage. Memory weighs more because it leads to OOM kills.
 const MEMORY_WEIGHT: f32 = 4.0;
 
-/// The weight of each sample. The n-th five minutes before now weigh 1/n; the last minute has most of the first share.
+/// Weight of each sample. The n-th most recent five-minute period weighs 1/n; within the first period, the
+/// last minute weighs most.
 const WEIGHTS: Series = {
     let mut weights = [0.0; SAMPLES];
     (weights[0], weights[1], weights[2]) = (0.7, 0.15, 0.15);
@@ -37,17 +39,17 @@ const WEIGHTS: Series = {
     weights
 };
 
-/// What a task wants, or several tasks together.
+/// CPU and memory demand of one task, or the sum over several tasks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Demand {
-    /// Cores, over time.
+    /// CPU demand in cores, newest sample first.
     pub cpu: Series,
-    /// Memory that can't be reclaimed, with the growth that is expected in the next half minute.
+    /// Unreclaimable memory, including the growth expected in the next 30 seconds.
     pub memory_bytes: f32,
 }
 
 impl Demand {
-    /// The guess for a task that has not been measured.
+    /// Returns a constant demand, the estimate for a task without metrics.
     pub(crate) fn steady(amounts: Amounts) -> Demand {
         Demand {
             cpu: [amounts.cpu_millis as f32 / 1000.0; SAMPLES],
@@ -55,7 +57,7 @@ impl Demand {
         }
     }
 
-    /// The weighted mean, in cores.
+    /// Returns the weighted mean CPU demand, in cores.
     pub(crate) fn mean_cores(&self) -> f32 {
         self.cpu.iter().zip(&WEIGHTS).map(|(cores, weight)| cores * weight).sum()
     }
@@ -73,34 +75,35 @@ pub struct NodeLoad {
     pub cores: f32,
     /// The node's memory capacity.
     pub memory_bytes: f32,
-    /// What runs there, or is on its way there.
+    /// Total demand of everything that runs on the node or is migrating to it.
     pub demand: Demand,
-    /// Whether its CPUs were fully used in the last sample. Then nobody knows how much its tasks want.
+    /// Whether the node's CPUs were fully used in the last sample. If so, its tasks' real demand is unknown.
     pub is_saturated: bool,
 }
 
 impl NodeLoad {
-    /// The load with one more task.
+    /// Returns the load with a task's demand added.
     #[must_use]
     pub fn with(mut self, task: &Demand) -> NodeLoad {
         self.demand.add(task, 1.0);
         self
     }
 
-    /// The load without one of its tasks.
+    /// Returns the load with a task's demand removed.
     #[must_use]
     pub fn without(mut self, task: &Demand) -> NodeLoad {
         self.demand.add(task, -1.0);
         self
     }
 
-    /// What the load costs, in cores that wait.
+    /// Returns the contention cost of the load, in cores of unmet demand.
     pub fn cost(&self) -> f32 {
         self.cost_above(KNEE)
     }
 
-    /// What a task from `source` would add to the cost. Where it would saturate this node just as much, the tasks here would show
-    /// unmet demand too. Otherwise the node that has the task always looks worse, and the task goes back and forth.
+    /// Returns the cost that a task from `source` would add to this node. If the task would saturate this
+    /// node as much as `source`, the tasks here are assumed to have unmet demand too. Otherwise the task's
+    /// current node would always look worse, and the task would migrate back and forth.
     pub(crate) fn added_cost(&self, task: &Demand, source: &NodeLoad) -> f32 {
         let mut joined = self.with(task);
         for (at, own) in self.demand.cpu.into_iter().enumerate() {
@@ -113,7 +116,7 @@ impl NodeLoad {
         joined.cost() - self.cost()
     }
 
-    /// The cost with a lower knee, which leaves a margin.
+    /// Returns the cost relative to a custom knee. A knee below [`KNEE`] leaves a safety margin.
     pub(crate) fn cost_above(&self, knee: f32) -> f32 {
         let cpu = self
             .demand
@@ -124,64 +127,63 @@ impl NodeLoad {
         self.cores * (cpu.sum::<f32>() + MEMORY_WEIGHT * excess(self.memory_share(), knee))
     }
 
-    /// The cost of the CPU demand of the last half minute, if that went on for ever.
+    /// Returns the cost that the CPU demand of the last 30 seconds would have if it were sustained.
     pub(crate) fn present_cpu_cost(&self) -> f32 {
         self.cores * excess(self.cpu_share(), KNEE)
     }
 
-    /// The CPU demand of the last half minute, as a share of the capacity.
+    /// Returns the CPU demand of the last 30 seconds as a fraction of the node's capacity.
     pub fn cpu_share(&self) -> f32 {
         self.demand.cpu[0] / self.cores
     }
 
-    /// The memory demand as a share of the capacity.
+    /// Returns the memory demand as a fraction of the node's capacity.
     pub fn memory_share(&self) -> f32 {
         self.demand.memory_bytes / self.memory_bytes
     }
 
-    /// Whether the kernel may soon have to kill.
+    /// Whether the node is at risk of OOM kills.
     pub(crate) fn is_short_of_memory(&self) -> bool {
         self.memory_share() > KNEE + 0.05
     }
 
-    /// How much more memory a migration may bring.
+    /// Returns how much memory migrations may still add to the node.
     pub(crate) fn memory_headroom_bytes(&self) -> f32 {
         MEMORY_LIMIT * self.memory_bytes - self.demand.memory_bytes
     }
 
-    /// How much of its scarcer resource is usually in use, in thousandths.
+    /// Returns the average utilization of CPU or memory, whichever is higher, in thousandths.
     pub(crate) fn permille(&self) -> u64 {
         millis((self.demand.mean_cores() / self.cores).max(self.memory_share()))
     }
 }
 
-/// The cost of one sample, as a share of the node.
+/// Returns the cost of one utilization sample, as a fraction of the node's capacity.
 fn excess(share: f32, knee: f32) -> f32 {
     (share - knee).max(0.0).powi(2) / (2.0 * (1.0 - KNEE))
 }
 
-/// One measured task.
+/// The measured load of one task.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct TaskLoad {
-    /// What it wants.
     pub demand: Demand,
-    /// For how long it has been measured.
+    /// Length of the task's usage history.
     pub span_ms: u64,
 }
 
-/// The load of the whole cluster at one moment, as if all migrations under way had succeeded.
+/// The load of the whole cluster at one point in time, assuming that all in-progress migrations succeed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Loads {
-    /// The nodes whose last report is recent.
+    /// Load of each node that has reported recently.
     pub nodes: BTreeMap<NodeName, NodeLoad>,
-    /// The running tasks of these nodes that have been measured, in the order of their ids.
+    /// Load of each measured, running task on those nodes, sorted by task ID.
     pub tasks: Vec<(TaskId, TaskLoad)>,
-    /// The last migration that is accounted for.
+    /// The newest migration that these loads account for.
     pub last_migration: Option<MigrationId>,
 }
 
 impl Loads {
-    /// A task's load, if it has been measured.
+    /// Returns a task's load, or `None` if the task has no metrics.
     pub fn task(&self, id: &TaskId) -> Option<&TaskLoad> {
         self.tasks.binary_search_by_key(&id, |(id, _)| id).ok().map(|at| &self.tasks[at].1)
     }

@@ -1,8 +1,7 @@
-//! Moves: a migration by itself, or a group of them that share their fate.
+//! Migration groups and their concurrency limits. A single migration is treated as a group of one.
 //!
-//! A move takes one of the places that each of its nodes and each link between
-//! them has, however many tasks it moves: they share the way and are frozen
-//! together, so they can't wait for one another.
+//! A group counts once against the limit of each of its nodes and each link between them, however many tasks
+//! it has. Its members are frozen together, so they can't wait for each other's turn.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -12,10 +11,10 @@ use dray_model::spec::OnTimeout;
 use dray_model::{Liveness, Migration, MigrationPhase, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How the reason of a migration begins that a drain has asked for.
+/// Prefix of the reason of a migration that a drain requested.
 pub(crate) const DRAIN: &str = "drain of ";
 
-/// A migration with all of its group.
+/// All members of a migration's group, including the migration itself.
 pub(crate) fn of(state: &State, id: MigrationId) -> Option<Vec<Migration>> {
     let migration = state.migration(id)?;
     Some(match migration.group {
@@ -24,7 +23,7 @@ pub(crate) fn of(state: &State, id: MigrationId) -> Option<Vec<Migration>> {
     })
 }
 
-/// What tells one move from another.
+/// Identifies a migration group, or a migration that has no group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Name {
     Alone(MigrationId),
@@ -35,7 +34,7 @@ fn name(migration: &Migration) -> Name {
     migration.group.map_or(Name::Alone(migration.id), Name::Group)
 }
 
-/// All moves that aren't decided, the earliest first.
+/// All undecided migration groups, oldest first.
 pub(crate) fn undecided(state: &State) -> Vec<Vec<&Migration>> {
     let mut found: BTreeMap<Name, Vec<&Migration>> = BTreeMap::new();
     for migration in state.migrations().values().filter(|m| m.is_undecided()) {
@@ -46,12 +45,12 @@ pub(crate) fn undecided(state: &State) -> Vec<Vec<&Migration>> {
     found
 }
 
-/// Where moves take up room.
+/// A scope in which the number of concurrent migrations is limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Site<'a> {
-    /// A node, whether they come or go.
+    /// A node, counting both incoming and outgoing migrations.
     Node(&'a NodeName),
-    /// Two nodes, whichever is the source; the one whose name is less is first.
+    /// A pair of nodes, in either direction. The names are sorted.
     Link(&'a NodeName, &'a NodeName),
 }
 
@@ -69,13 +68,13 @@ fn sites_of(migration: &Migration) -> [Site<'_>; 3] {
     [Site::Node(source), Site::Node(target), Site::Link(source.min(target), source.max(target))]
 }
 
-/// Where a move takes up room.
+/// The nodes and links whose limits a migration group counts against.
 pub(crate) fn sites<'a>(members: impl IntoIterator<Item = &'a Migration>) -> BTreeSet<Site<'a>> {
     members.into_iter().flat_map(sites_of).collect()
 }
 
-/// How many moves are under way at each site. One that a lost target was to
-/// complete is at rest until that is back, which may be never.
+/// The number of migration groups in progress on each node and link. A committed migration with a lost target
+/// doesn't count, because the target may never come back to finish it.
 pub(crate) fn under_way(state: &State) -> BTreeMap<Site<'_>, u32> {
     let is_lost = |node: &NodeName| state.node(node).is_none_or(|node| node.liveness == Liveness::Lost);
     let rests = |m: &Migration| !m.is_undecided() && is_lost(&m.target);
@@ -91,8 +90,8 @@ pub(crate) fn under_way(state: &State) -> BTreeMap<Site<'_>, u32> {
     count
 }
 
-/// Whether a move waits, its targets are open, and all of its sites have a
-/// place for it.
+/// Whether a migration group is queued, its targets are schedulable, and all its nodes and links are below
+/// their limits.
 pub(crate) fn has_turn(state: &State, members: &[Migration], limit: impl Fn(Site<'_>) -> u32) -> bool {
     let busy = under_way(state);
     let place = |site: Site<'_>| busy.get(&site).copied().unwrap_or(0) < limit(site);
@@ -101,7 +100,7 @@ pub(crate) fn has_turn(state: &State, members: &[Migration], limit: impl Fn(Site
         && sites(members).into_iter().all(place)
 }
 
-/// Whether a move that doesn't converge may be made to.
+/// Whether a migration group whose pre-copy doesn't converge may be forced to freeze.
 pub(crate) fn may_be_forced<'a>(state: &State, members: impl IntoIterator<Item = &'a Migration>) -> bool {
     let heard = |node: &NodeName| state.node(node).is_some_and(|node| node.liveness == Liveness::Ready);
     let forcible = |terms: &Terms| match terms.on_timeout {
@@ -114,10 +113,10 @@ pub(crate) fn may_be_forced<'a>(state: &State, members: impl IntoIterator<Item =
     })
 }
 
-/// How often a drain tries to move a task. Each time the task stands still for a moment.
+/// Maximum number of attempts by a drain to migrate a task. Each attempt may freeze the task briefly.
 const TRIES_OF_DRAINS: usize = 3;
 
-/// Why a drain leaves a task where it is, if it has tried often enough.
+/// Returns a refusal if the current drain has used up its attempts to migrate the task.
 pub(crate) fn given_up(state: &State, task: &Task) -> Option<Refusal> {
     let node = state.node(task.node.as_ref()?).filter(|node| node.draining)?;
     let by_drain = |m: &&Migration| m.task == task.id && m.source == node.name && m.reason.starts_with(DRAIN);
@@ -131,7 +130,7 @@ pub(crate) fn given_up(state: &State, task: &Task) -> Option<Refusal> {
     Some(Refusal::GivenUp { task: task.id.clone(), node: node.name.clone(), tries: failed.len(), failure })
 }
 
-/// A migration of the task that was aborted later than that.
+/// A migration of the task that was aborted after `since_ms`, if any.
 pub(crate) fn failed_since(state: &State, task: &TaskId, since_ms: u64) -> Option<MigrationId> {
     let failed = |m: &&Migration| m.task == *task && m.phase == MigrationPhase::Aborted;
     let later = |m: &&Migration| m.history.last().is_some_and(|end| end.at_ms > since_ms);

@@ -1,5 +1,4 @@
-//! What came of a command: an answer for who asked, and the list of what
-//! changed for who watches.
+//! The outcome of a command: the reply for the caller, and the list of changed objects for watchers.
 
 use crate::refusal::Refusal;
 use dray_model::VolumeId;
@@ -8,134 +7,122 @@ use dray_model::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What applying one command did. The same on every replica.
+/// The result and effects of applying one command. Identical on every scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// The answer. A refusal has changed nothing.
+    /// The reply to the caller. A refused command has changed nothing.
     pub result: Result<Reply, Refusal>,
-    /// Which objects were written or removed, each once, in order. An object
-    /// that the state no longer has was removed.
+    /// The objects that were written or removed, in order and without duplicates. An object that is missing
+    /// from the state was removed.
     pub changes: Vec<Change>,
-    /// Which nodes have to be told something.
+    /// The nodes whose assignments may have changed.
     pub concerned: Concerned,
 }
 
-/// The nodes whose assignment may be another one after an entry. All others have the same one as before, but for its
-/// generation and for who has the images that it names.
+/// The nodes whose assignments a log entry may have changed. For all other nodes, only the generation and the
+/// lists of image holders can differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Concerned {
-    /// Every node there is.
+    /// Whether all nodes are affected.
     pub everyone: bool,
-    /// These.
+    /// Individually affected nodes.
     pub nodes: BTreeSet<NodeName>,
-    /// And those whose files of checkpoints are others now: see [`crate::assignment::Duties`].
+    /// Whether checkpoint assignments may have changed; see [`crate::assignment::Duties`] for the affected
+    /// nodes.
     pub duties: bool,
 }
 
 impl Concerned {
-    /// All nodes.
+    /// Marks all nodes as affected.
     pub fn everyone() -> Concerned {
         Concerned { everyone: true, nodes: BTreeSet::new(), duties: true }
     }
 
-    /// Adds whom another entry concerns.
+    /// Adds the nodes affected by another log entry.
     pub fn merge(&mut self, other: Concerned) {
         self.everyone |= other.everyone;
         self.duties |= other.duties;
         self.nodes.extend(other.nodes);
     }
 
-    /// Whether no node has to be told anything.
+    /// Whether no node is affected.
     pub fn is_nobody(&self) -> bool {
         *self == Concerned::default()
     }
 }
 
-/// An answer.
+/// The reply to a command that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// It is done; the state tells the rest.
+    /// Success, with nothing to return.
     Done,
     /// A workload was applied, scaled or deleted.
     Workload {
-        /// What that did.
         change: WorkloadChange,
-        /// The spec it replaced.
+        /// The workload's previous spec.
         previous: Option<Box<WorkloadSpec>>,
-        /// What the user should know, one sentence each.
+        /// Warnings for the user, one sentence each.
         warnings: Vec<String>,
     },
     /// A secret was stored.
     Secret {
-        /// Whether the secret is new, or has other values.
+        /// Whether the secret was created, updated or unchanged.
         change: WorkloadChange,
-        /// What becomes of the workloads that use the secret, one sentence each.
+        /// The effects on the workloads that use the secret, one sentence each.
         effects: Vec<String>,
     },
-    /// A session began.
+    /// An agent session was started.
     Session {
-        /// Its number; reports carry it.
+        /// The session number, which the agent includes in its reports.
         session: u64,
     },
-    /// Tasks are to move.
+    /// Migrations were requested.
     Migrations {
-        /// The migrations' numbers, in the order of the tasks' names.
+        /// The migration ids, ordered by task name.
         ids: Vec<MigrationId>,
     },
-    /// The steps of a plan are done.
+    /// A batch of operations was applied.
     Steps {
-        /// How many of them changed something.
+        /// Number of operations that weren't refused.
         done: u32,
     },
-    /// A checkpoint was begun or imported.
+    /// A checkpoint was started or imported.
     Checkpoint {
-        /// Its name.
         name: CheckpointName,
     },
-    /// A task goes back to a checkpoint.
+    /// A task is being restored from a checkpoint.
     Task {
-        /// The task.
         task: TaskId,
     },
 }
 
-/// What applying a workload did.
+/// The effect of applying a workload or secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkloadChange {
-    /// There was none of that name.
     Created,
-    /// It differs from what was there.
     Updated,
-    /// It is what was there.
     Unchanged,
 }
 
-/// A task that can't be moved, and why.
+/// A task that can't be migrated, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocked {
-    /// The task.
     pub task: TaskId,
-    /// Why, for people.
+    /// Human-readable reason.
     pub reason: String,
 }
 
 /// An object that a command wrote or removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Change {
-    /// A workload.
     Workload(WorkloadName),
-    /// A task.
     Task(TaskId),
-    /// A node.
     Node(NodeName),
-    /// A migration.
     Migration(MigrationId),
     /// An image, by reference.
     Image(String),
-    /// A checkpoint.
     Checkpoint(CheckpointName),
-    /// A volume.
     Volume(VolumeId),
-    /// An event, by its position in all events there ever were.
+    /// An event, by its sequence number.
     Event(u64),
 }

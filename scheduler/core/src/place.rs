@@ -1,6 +1,7 @@
-//! Which node can take a task, why another can't, and which is best.
+//! Placement: which nodes can run a task, why the others are filtered out, and which node is best.
 //!
-//! [`Constraints::check`] is the one answer to "can it?": placing, draining, balancing, validating and explaining all ask it.
+//! [`Constraints::check`] is the single feasibility check, shared by placement, drains, balancing, validation
+//! and `clusterctl why`.
 
 pub(crate) mod checkpointing;
 mod constraints;
@@ -37,55 +38,54 @@ use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
 use std::collections::BTreeSet;
 
-/// What a node must offer to take one task.
+/// The requirements that a node must meet to run one task.
 #[derive(Debug, Clone)]
 pub struct Needs {
-    /// What it takes of the node.
+    /// Resources that the task reserves on the node.
     pub amounts: Amounts,
-    /// Labels the node must carry.
+    /// Labels that the node must have.
     pub selector: Labels,
-    /// Set if the task arrives as it runs, or ran.
+    /// Set if the task arrives by live migration or is restored from a checkpoint.
     pub carried: Option<Carried>,
-    /// The node it is to go away from.
+    /// The node that the task is migrating from.
     pub away_from: Option<NodeName>,
-    /// Nodes that have not cleaned up after an earlier stay of the task.
+    /// Nodes that haven't finished cleaning up after an earlier migration of the task.
     pub leftovers: Vec<(NodeName, MigrationId)>,
-    /// The node to which it belongs: no other will do.
+    /// The only node where the task can start, if it is pinned.
     pub home: Option<Home>,
-    /// Directories that the node must offer.
+    /// Host directories that the node must offer.
     pub host_paths: Vec<String>,
-    /// Whether not everybody may reach it, or it not everybody.
+    /// Whether the task has an ingress or egress network policy, which requires a firewall on the node.
     pub packet_filter: bool,
-    /// Its rules about labels and neighbors.
+    /// Node affinity, and affinity and anti-affinity to other workloads.
     pub affinity: Affinity,
-    /// Its rules about spread.
     pub topology_spread: Vec<TopologySpread>,
-    /// The taints that it tolerates.
+    /// Taints that the task tolerates.
     pub tolerations: BTreeSet<String>,
-    /// What it takes of the node's counted resources.
+    /// Counted resources that the task reserves on the node.
     pub counted: Counted,
 }
 
-/// The only node where a task can start.
+/// The only node where a task can start, because it holds the task's volumes or the task belongs to a daemon
+/// workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Home {
-    /// The node.
     pub node: NodeName,
-    /// The first of its volumes there. `None`: the task is a daemon's.
+    /// The first of the task's volumes on the node. `None` for a daemon task.
     pub volume: Option<VolumeId>,
 }
 
-/// What a task that arrives as it runs, or as it was at a checkpoint, needs of its target.
+/// What a node needs to restore a task from a live migration or a checkpoint.
 #[derive(Debug, Clone)]
 pub struct Carried {
-    /// What the node that it leaves, or ran on, can do.
+    /// Capabilities of the migration's source node, or of the node where the checkpoint was taken.
     pub source: Capabilities,
-    /// Whether it has to be copied while it runs.
+    /// Whether the migration must use pre-copy.
     pub precopy: bool,
 }
 
 impl Needs {
-    /// To start any task of a template.
+    /// Returns the requirements for starting any task of a template.
     pub fn of_template(template: &Template) -> Needs {
         Needs {
             amounts: needs(template).plus(disk(wanted_bytes(template, |_| 0))),
@@ -108,13 +108,14 @@ impl Needs {
         }
     }
 
-    /// To start any task of a workload.
+    /// Returns the requirements for starting any task of a workload.
     pub(crate) fn of_spec(spec: &WorkloadSpec) -> Needs {
         let packet_filter = spec.network().needs_filter();
         Needs { packet_filter, ..Needs::of_template(&spec.template) }
     }
 
-    /// To start a task of a workload, from its image or from a checkpoint. A checkpoint has the volumes, too.
+    /// Returns the requirements for starting a specific task, from its image or from a checkpoint. A
+    /// checkpoint includes the task's volumes.
     pub(crate) fn to_start(state: &State, task: &TaskId, spec: &WorkloadSpec, start: &Start<'_>) -> Needs {
         let (carried, home) = match start {
             Start::Afresh | Start::Instead { .. } => {
@@ -125,7 +126,7 @@ impl Needs {
             }
         };
         let there = |name: &str| {
-            // A checkpoint brings its own.
+            // A checkpoint brings its own volumes, so existing ones don't count.
             let mut there = state.volumes().of_slot(task).filter(|_| home.is_some() && carried.is_none());
             there.find(|volume| volume.id.name == name).map_or(0, |volume| volume.reserved_bytes)
         };
@@ -133,7 +134,7 @@ impl Needs {
         Needs { leftovers: leftovers(state, task), carried, amounts, home, ..Needs::of_spec(spec) }
     }
 
-    /// To take a task over as it runs.
+    /// Returns the requirements for live-migrating a task.
     pub fn to_move(state: &State, task: &Task, template: &Template, carried: Carried) -> Needs {
         let workload = state.workload(&task.id.workload);
         Needs {
@@ -146,7 +147,7 @@ impl Needs {
     }
 }
 
-/// How many bytes the volumes of a template need beyond what is there of each.
+/// Returns the disk space that a template's volumes need beyond what each already has reserved.
 fn wanted_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
     let volumes = template.volumes();
     volumes
@@ -154,8 +155,9 @@ fn wanted_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// The node where a task has to start because its volumes are there. If that node is lost, a user may have chosen to go on without
-/// them; but a task with replicated volumes never starts empty: it waits for a failover, or for the node.
+/// Returns the node that a task is pinned to by its volumes. If that node is lost, `onNodeLoss` may let the
+/// task start elsewhere without them. A task with replicated volumes never starts empty: it waits for a
+/// failover or for the node.
 fn home(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<Home> {
     let volume = state.volumes().of_slot(task).next().filter(|_| spec.template.has_volumes())?;
     let is_lost = state.node(&volume.node).is_none_or(|node| node.liveness == Liveness::Lost);
@@ -165,7 +167,7 @@ fn home(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<Home> {
     (!goes_on).then(|| Home { node: volume.node.clone(), volume: Some(volume.id.clone()) })
 }
 
-/// The node of a daemon's task.
+/// Returns the node that a daemon task is pinned to.
 fn seat(state: &State, task: &TaskId) -> Option<Home> {
     let node = state.workload(&task.workload)?.seats.get(&task.slot)?;
     Some(Home { node: node.clone(), volume: None })
@@ -179,10 +181,10 @@ fn leftovers(state: &State, task: &TaskId) -> Vec<(NodeName, MigrationId)> {
     state.migrations().values().filter(left).map(|m| (m.source.clone(), m.id)).collect()
 }
 
-/// The part of [`Constraints::check`] that doesn't depend on other tasks, but for what they leave free.
+/// The part of [`Constraints::check`] that depends on other tasks only through the node's `free` resources.
 fn feasible_with(needs: &Needs, node: &Node, free: Amounts) -> Result<(), Obstacle> {
     match &needs.home {
-        // Taints and affinity don't keep a task from its volumes: it starts there, and then migrates.
+        // Taints and affinity don't keep a task from its volumes: it starts on their node and then migrates.
         Some(home) => check_home(home, node).and_then(|()| check_facilities(needs, node))?,
         None => check_open(node).and_then(|()| check_suits(needs, node))?,
     }
@@ -195,7 +197,8 @@ fn feasible_with(needs: &Needs, node: &Node, free: Amounts) -> Result<(), Obstac
     check_room(needs.amounts, free)
 }
 
-/// Whether a node has the labels and facilities that a task needs, and no taint that it doesn't tolerate.
+/// Checks that a node has the labels and features that a task needs, and no taint that the task doesn't
+/// tolerate.
 pub(crate) fn check_suits(needs: &Needs, node: &Node) -> Result<(), Obstacle> {
     check_facilities(needs, node)?;
     check_affinity(&needs.affinity, node)?;
@@ -222,8 +225,8 @@ fn check_facilities(needs: &Needs, node: &Node) -> Result<(), Obstacle> {
     check_host_paths(needs, &node.about.capabilities)
 }
 
-/// A task is at home where its volumes are, also if an operator keeps others away. If the node is being drained, the task moves
-/// on as soon as it runs. A daemon's task stays.
+/// Checks that `node` is the task's pinned node and is ready. A pinned task starts there even if the node is
+/// cordoned. If the node is draining, the task migrates as soon as it runs, unless it is a daemon task.
 fn check_home(home: &Home, node: &Node) -> Result<(), Obstacle> {
     match (home.node == node.name, node.liveness, home.volume.clone()) {
         (true, Liveness::Ready, _) => Ok(()),
@@ -238,7 +241,8 @@ fn check_home(home: &Home, node: &Node) -> Result<(), Obstacle> {
     }
 }
 
-/// What arrives from another node must find the same files.
+/// Checks that a node offers the task's host paths. For a migration or restore, the paths must be marked as
+/// shared on both nodes.
 fn check_host_paths(needs: &Needs, node: &Capabilities) -> Result<(), Obstacle> {
     for path in &needs.host_paths {
         let is_shared = |offers: &Capabilities| offers.host_paths.get(path).copied();
@@ -270,10 +274,10 @@ pub(crate) fn check_selector(selector: &Labels, node: &Node) -> Result<(), Obsta
     }
 }
 
-/// Whether an amount fits into what is free.
+/// Checks that the requested resources fit into the free resources.
 ///
 /// # Errors
-/// What is short, and by how much.
+/// The first insufficient resource, with the requested and free amounts.
 pub(crate) fn check_room(needs: Amounts, free: Amounts) -> Result<(), Obstacle> {
     if needs.memory_bytes > free.memory_bytes {
         let (needs, free) = (MemoryBytes(needs.memory_bytes), MemoryBytes(free.memory_bytes));
@@ -284,7 +288,7 @@ pub(crate) fn check_room(needs: Amounts, free: Amounts) -> Result<(), Obstacle> 
         return Err(Obstacle::Cpu { needs, free });
     }
     if needs.disk_bytes > free.disk_bytes {
-        // In whole MiB, for people.
+        // Round down to whole MiB for display.
         let free = MemoryBytes(free.disk_bytes >> 20 << 20);
         let needs = MemoryBytes(needs.disk_bytes);
         return Err(Obstacle::Disk { needs, free });
@@ -296,7 +300,8 @@ pub(crate) fn check_room(needs: Amounts, free: Amounts) -> Result<(), Obstacle> 
 }
 
 impl VolumeGroup<'_> {
-    /// Whether the group's task could run on a node, as far as the node's labels and directories go.
+    /// Whether a node meets the placement constraints of the group's task, such as labels, taints and host
+    /// paths.
     pub(crate) fn suits(&self, node: &Node) -> bool {
         self.spec().is_none_or(|spec| check_suits(&Needs::of_spec(spec), node).is_ok())
     }

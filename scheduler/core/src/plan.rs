@@ -1,8 +1,7 @@
-//! What to do next: the distance between what is wanted and what is.
+//! The reconciliation planner: computes the commands that bring the actual state closer to the desired state.
 //!
-//! [`plan`] is pure. The leader proposes its steps in order and calls it
-//! again once they are applied, until nothing is left to do; a step that the
-//! state has overtaken is refused by `apply` and does no harm.
+//! [`plan`] is pure. The leader proposes the steps in order and plans again once they are applied, until the
+//! plan is empty. `apply` rejects a step that has become stale, which is harmless.
 
 mod checkpoints;
 mod copies;
@@ -26,32 +25,31 @@ use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How eagerly to plan.
+/// Limits and leader-local inputs for the planner.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
-    /// Most steps of one plan.
+    /// Maximum number of steps in one plan.
     pub steps_max: usize,
-    /// Most migrations that draining one node keeps under way.
+    /// Maximum number of concurrent migrations for one node's drain.
     pub moves_per_drain: usize,
-    /// Most migrations that all drains together keep under way.
+    /// Maximum number of concurrent migrations across all drains.
     pub moves_max: usize,
-    /// Most moves that a node takes part in at a time, as source or target;
-    /// the others wait for their turn.
+    /// Maximum number of concurrent migrations per node, as source or target. Further migrations are queued.
     pub moves_per_node: u32,
-    /// Nodes for which that is another number.
+    /// Per-node overrides of `moves_per_node`.
     pub moves_of_node: BTreeMap<NodeName, u32>,
-    /// Most moves between the same two nodes at a time, either way; none: as
-    /// many as these nodes take part in.
+    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If `None`,
+    /// only the per-node limits apply.
     pub moves_per_link: Option<u32>,
-    /// How long a drain waits after a failed migration of a task before it
-    /// tries that task again.
+    /// How long a drain waits before retrying a task whose migration failed.
     pub retry_ms: u64,
-    /// Nodes that the leader doesn't hear from at the moment. A new task whose
-    /// best node is among them waits.
+    /// Nodes whose heartbeats the leader is currently missing. A new task waits if its best node is one of
+    /// them.
     pub silent: BTreeSet<NodeName>,
-    /// The load as of the last balancing round.
+    /// Cluster load as of the last balancing round.
     pub loads: Arc<Loads>,
-    /// How long a lost node may take to come back before the second copies of its volumes are used, and others are made.
+    /// How long a node may be lost before its volumes fail over to their replicas and the replicas it holds
+    /// are recreated elsewhere.
     pub give_up_ms: u64,
 }
 
@@ -73,7 +71,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// How many moves have a place at a site at a time.
+    /// Returns the limit on concurrent migrations for a node or link.
     fn limit(&self, site: Site<'_>) -> u32 {
         match site {
             Site::Node(node) => self.moves_of_node.get(node).copied().unwrap_or(self.moves_per_node),
@@ -82,24 +80,24 @@ impl Config {
     }
 }
 
-/// Ordered commands and why.
+/// An ordered list of commands to propose, each with its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// To be proposed in this order.
+    /// Steps in the order in which they must be proposed.
     pub steps: Vec<Step>,
-    /// The tasks that the steps are about.
+    /// Tasks that already have a step in this plan.
     tasks: BTreeSet<TaskId>,
-    /// The workloads whose update the plan fails. A rollback changes the template that later steps would be based on.
+    /// Workloads whose rolling update this plan marks as failed. A rollback changes the template that later
+    /// steps would be based on.
     failed_updates: BTreeSet<WorkloadName>,
     steps_max: usize,
 }
 
-/// One command and why.
+/// One planned command and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// What to propose.
     pub op: Op,
-    /// Why, for logs and people.
+    /// Human-readable reason for the command, used in logs.
     pub reason: String,
 }
 
@@ -109,8 +107,8 @@ impl Plan {
         self.steps.is_empty()
     }
 
-    /// Whether it has as many steps as it may have. The rest follows in the
-    /// next plan, so that none takes long.
+    /// Whether the plan has reached its step limit, which bounds planning time. Remaining work goes into the
+    /// next plan.
     fn is_full(&self) -> bool {
         self.steps.len() >= self.steps_max
     }
@@ -121,8 +119,8 @@ impl Plan {
         }
     }
 
-    /// Adds a step about a task, unless there is one already: the first
-    /// planner to decide about a task is the only one in this plan.
+    /// Adds a step for a task, unless the plan already has one: the first planner to decide about a task
+    /// wins.
     fn push_for(&mut self, task: &TaskId, op: Op, reason: impl Into<String>) {
         if !self.failed_updates.contains(&task.workload) && self.tasks.insert(task.clone()) {
             self.push(op, reason);
@@ -130,18 +128,18 @@ impl Plan {
     }
 }
 
-/// What to do next. A plan has at most one step about any task, so that its
-/// steps don't contradict each other.
+/// Plans the next reconciliation steps. A plan has at most one step per task, so that its steps don't
+/// conflict.
 pub fn plan(state: &State, now_ms: u64, config: &Config) -> Plan {
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
     deadlines::plan_ends(state, now_ms, &mut plan);
     checkpoints::plan_ends(state, now_ms, &mut plan);
-    // Before their workload is removed, by which some are forgotten.
+    // Runs before workloads are removed, because removal drops some checkpoint records.
     checkpoints::plan_surplus(state, &mut plan);
     checkpoints::plan_releases(state, &mut plan);
     drain::plan_removals(state, &mut plan);
     queue::plan_turns(state, config, &mut plan);
-    // Before placing: a task is placed where its volumes are.
+    // Runs before placement, because a task is placed where its volumes are.
     copies::plan_failovers(state, now_ms, config, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
@@ -150,9 +148,9 @@ pub fn plan(state: &State, now_ms: u64, config: &Config) -> Plan {
     let mut room = Room::with_loads(state, &config.loads).with_silent(&config.silent);
     placement::plan_placements(&mut room, &mut plan);
     drain::plan_moves(&mut room, &mut spares, now_ms, config, &mut plan);
-    // After placing and moving: tasks come first for disk capacity.
+    // Runs after placement and drains, so that tasks get disk space before volume replicas.
     copies::plan_copies(&mut room, now_ms, config, &mut plan);
-    // After the moves: neither keeps the other from ever happening.
+    // Runs after drains, so that checkpoints and migrations don't starve each other.
     checkpoints::plan_due(state, now_ms, &mut plan);
     plan
 }

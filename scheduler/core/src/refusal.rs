@@ -1,5 +1,5 @@
-//! Why a command changes nothing. Refusals are decided by `apply`, are the
-//! same on every replica, and say what is wrong and what to do about it.
+//! Reasons for refusing a command. `apply` decides them identically on every scheduler. Their messages are
+//! shown to users, and their variant names are the API's error reasons.
 
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
@@ -10,493 +10,377 @@ use dray_model::task::TaskPhase;
 use dray_model::validate::Violation;
 use serde::{Deserialize, Serialize};
 
-/// Why a command changes nothing.
+/// The reason a command was refused. A refused command doesn't change the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// No workload of that name.
-    #[error("there is no workload {name}")]
+    #[error("workload {name} not found")]
     UnknownWorkload {
-        /// The name.
         name: WorkloadName,
     },
-    /// The log has lost entries, and no operator has decided yet.
+    /// The log has lost entries, and no operator has resumed the cluster yet.
     #[error(
-        "the cluster is on hold, because nodes have seen a newer log than the schedulers have: nothing is changed, and \
-         tasks keep running; `clusterctl cluster status` says what to do"
+        "the cluster is on hold because nodes have seen a newer log than the schedulers have: changes are refused, but \
+         tasks keep running; run `clusterctl cluster status` for recovery steps"
     )]
     ClusterOnHold,
-    /// There is no hold to end.
     #[error("the cluster is not on hold")]
     ClusterNotOnHold,
-    /// No such task.
-    #[error("there is no task {task}")]
+    #[error("task {task} not found")]
     UnknownTask {
-        /// The task.
         task: TaskId,
     },
-    /// No node of that name.
-    #[error("there is no node {node}")]
+    #[error("node {node} not found")]
     UnknownNode {
-        /// The name.
         node: NodeName,
     },
-    /// No such migration, or it ended too long ago.
-    #[error("there is no migration {id}")]
+    /// The migration never existed, or its record has been pruned.
+    #[error("migration {id} not found")]
     UnknownMigration {
-        /// Its number.
         id: MigrationId,
     },
-    /// No secret of that kind and name.
-    #[error("there is no {} {}", .id.kind, .id.name)]
+    #[error("{} {} not found", .id.kind, .id.name)]
     UnknownSecret {
-        /// The kind and the name.
         id: SecretId,
     },
-    /// A secret that was to be new exists.
-    #[error("{id} exists; `clusterctl {} set` changes its values", .id.kind)]
+    #[error("{id} already exists; use `clusterctl {} set` to change its values", .id.kind)]
     SecretExists {
-        /// The kind and the name.
         id: SecretId,
     },
-    /// A secret can't be deleted.
-    #[error("{id} is used by {users}; change or delete that first")]
+    /// A secret can't be deleted while workloads or checkpoints use it.
+    #[error("{id} is in use by {users}; update or delete them first")]
     SecretInUse {
-        /// The kind and the name.
         id: SecretId,
-        /// The workloads and checkpoints that use the secret.
+        /// The workloads and checkpoints that use the secret, separated by commas.
         users: String,
     },
-    /// Fields that can't be used.
+    /// One or more fields failed validation.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Invalid {
-        /// Every one of them.
         violations: Vec<Violation>,
     },
-    /// Somebody else wrote the workload in between.
-    #[error("workload {name} has changed: its etag is {current:?}, not {given:?}; read it again and repeat")]
+    /// The workload was modified after the caller read it.
+    #[error("workload {name} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry")]
     EtagMismatch {
-        /// The workload.
         name: WorkloadName,
-        /// What the caller has read.
         given: String,
-        /// What there is.
         current: String,
     },
-    /// None of the earlier revisions was another and has worked.
+    /// Every earlier revision either failed or has the same template as the current one.
     #[error(
-        "workload {name} has no earlier revision to go back to that was another and hasn't failed; see `clusterctl rollout \
-         history {name}`"
+        "workload {name} has no earlier revision to roll back to: each one failed or equals the current one; see \
+         `clusterctl rollout history {name}`"
     )]
     NothingToUndo {
-        /// The workload.
         name: WorkloadName,
     },
-    /// A failed update was undone already, by the scheduler.
+    /// The scheduler has already rolled back the failed update.
     #[error(
-        "the last update of workload {name} has failed, and revision {to} is back already; `clusterctl rollout undo {name} --to \
-         REVISION` goes back further"
+        "the last update of workload {name} failed and was already rolled back to revision {to}; use \
+         `clusterctl rollout undo {name} --to REVISION` to roll back further"
     )]
     IsBack {
-        /// The workload.
         name: WorkloadName,
-        /// The revision that came back.
         to: u64,
     },
-    /// The revision is the present one, or isn't remembered.
-    #[error("workload {name} can't go back to revision {to}; see `clusterctl rollout history {name}`")]
+    /// The rollback target is the current revision, or is not in the revision history.
+    #[error("can't roll back workload {name} to revision {to}: no such earlier revision; see `clusterctl rollout history {name}`")]
     NoSuchRevision {
-        /// The workload.
         name: WorkloadName,
-        /// The revision.
         to: u64,
     },
-    /// All of its tasks run the newest revision.
-    #[error("workload {name} is not being updated")]
+    #[error("workload {name} has no rolling update in progress")]
     NoUpdate {
-        /// The workload.
         name: WorkloadName,
     },
-    /// The workload is on its way out.
-    #[error("workload {name} is being deleted; wait until it is gone")]
+    #[error("workload {name} is being deleted; wait for the deletion to finish")]
     BeingDeleted {
-        /// The workload.
         name: WorkloadName,
     },
-    /// No node is large enough, even when empty.
-    #[error("no node is large enough, not even {largest} when it is empty: {lack}")]
+    /// The task's resource requests exceed the capacity of every node.
+    #[error("the task doesn't fit on any node, not even on {largest} when empty: {lack}")]
     TooLarge {
-        /// The node that comes nearest.
+        /// The node that comes closest to fitting the task.
         largest: NodeName,
-        /// What it lacks.
         lack: Obstacle,
     },
-    /// The cluster's address range is used up.
-    #[error("no address is left in {cidr}; delete something")]
+    /// The cluster's IP address range is exhausted.
+    #[error("no free IP address in {cidr}; scale down or delete a workload")]
     NoAddress {
-        /// The range.
         cidr: String,
     },
-    /// The same request id came with another request.
-    #[error("request id {id:?} was used for another request; use a new one")]
+    #[error("request id {id:?} was already used for a different request; use a new id")]
     RequestIdReused {
-        /// The id.
         id: String,
     },
-    /// The task isn't on any node.
-    #[error("task {task} is not placed: {why}")]
+    #[error("task {task} is not scheduled on a node: {why}")]
     NotPlaced {
-        /// The task.
         task: TaskId,
-        /// Why it isn't.
         why: String,
     },
-    /// Only a running task can move.
-    #[error("task {task} is not running but {phase:?}; only a running task can move")]
+    #[error("task {task} is {phase:?}; only a running task can be migrated")]
     NotRunning {
-        /// The task.
         task: TaskId,
-        /// Where it stands.
         phase: TaskPhase,
     },
-    /// A paused task can't be moved or saved.
+    /// A paused task can't be migrated or checkpointed.
     #[error("task {task} is paused; run `clusterctl unpause {task}` first")]
     Paused {
-        /// The task.
         task: TaskId,
     },
-    /// Only a running task can be paused.
-    #[error("task {task} is not running but {phase:?}; only a running task can be paused")]
+    #[error("task {task} is {phase:?}; only a running task can be paused")]
     NothingToPause {
-        /// The task.
         task: TaskId,
-        /// Where it stands.
         phase: TaskPhase,
     },
-    /// The task is to end.
     #[error("task {task} is being stopped")]
     Stopping {
-        /// The task.
         task: TaskId,
     },
-    /// The user said so.
-    #[error("task {task} never moves: its workload is a daemon, or says `migration: {{mode: never}}`")]
+    #[error("task {task} can't be migrated: its workload is a daemon or sets `migration: {{mode: never}}`")]
     NeverMoves {
-        /// The task.
         task: TaskId,
     },
-    /// A drain has tried it often enough.
+    /// A drain has used up its attempts to migrate the task.
     #[error(
-        "{tries} moves have failed, the last one because of: {failure}; `clusterctl migrate {task}` tries again, and so does \
-         a new drain after `clusterctl uncordon {node}`"
+        "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl migrate {task}`, or run \
+         `clusterctl uncordon {node}` and drain again"
     )]
     GivenUp {
-        /// The task.
         task: TaskId,
-        /// Its node.
         node: NodeName,
-        /// How often it was tried.
         tries: usize,
-        /// Why the last move has failed.
         failure: String,
     },
-    /// The user said so.
+    /// An automatic migration would violate the workload's disruption budget.
     #[error(
-        "task {task} isn't moved by itself: its workload says `disruptionBudget.maxUnavailable: {max_unavailable}`{}; `clusterctl migrate` moves it \
-         all the same",
+        "automatic migration of task {task} would violate `disruptionBudget.maxUnavailable: {max_unavailable}`{}; use \
+         `clusterctl migrate` to migrate it anyway",
         if *missing == 0 { String::new() } else { format!(" (not ready now: {missing})") }
     )]
     MustServe {
-        /// The task.
         task: TaskId,
-        /// How many tasks of its workload may be missing.
         max_unavailable: u32,
-        /// How many are.
+        /// Number of the workload's tasks that are currently unavailable.
         missing: u32,
     },
-    /// It is where it is to go.
-    #[error("task {task} is on {node} already")]
+    #[error("task {task} is already on {node}")]
     AlreadyThere {
-        /// The task.
         task: TaskId,
-        /// Its node.
         node: NodeName,
     },
-    /// One at a time.
-    #[error("task {task} is being moved already, by {migration}")]
+    #[error("task {task} is already being migrated by {migration}")]
     AlreadyMoving {
-        /// The task.
         task: TaskId,
-        /// By what.
         migration: MigrationId,
     },
-    /// The task's node can't take part.
-    #[error("task {task} can't leave {node}: {obstacle}")]
+    /// The task's current node can't act as a migration source.
+    #[error("can't migrate task {task} from {node}: {obstacle}")]
     SourceUnfit {
-        /// The task.
         task: TaskId,
-        /// Its node.
         node: NodeName,
-        /// Why.
         obstacle: Obstacle,
     },
-    /// The chosen node can't take the task.
-    #[error("{node} can't take {task}: {obstacle}")]
+    /// The chosen node can't run the task.
+    #[error("can't place task {task} on {node}: {obstacle}")]
     TargetUnfit {
-        /// The task.
         task: TaskId,
-        /// The node.
         node: NodeName,
-        /// Why.
         obstacle: Obstacle,
     },
-    /// No node can take the task.
-    #[error("no other node can take {task}: {tally}")]
+    /// No node qualifies as the target of a migration.
+    #[error("no target node is available for task {task}: {tally}")]
     NoTarget {
-        /// The task.
         task: TaskId,
-        /// Every node's reason, counted.
+        /// The number of nodes filtered out for each reason, as text.
         tally: String,
     },
-    /// Too late: the log has decided.
-    #[error("{id} can't be called off any more: it is {}", word(*phase))]
+    /// The migration is already committed or aborted.
+    #[error("migration {id} can no longer be canceled: it is already {}", word(*phase))]
     Decided {
-        /// The migration.
         id: MigrationId,
-        /// How.
         phase: MigrationPhase,
     },
-    /// No checkpoint of that name.
-    #[error("there is no checkpoint {name}")]
+    #[error("checkpoint {name} not found")]
     UnknownCheckpoint {
-        /// The name.
         name: CheckpointName,
     },
-    /// Names are unique.
-    #[error("there is a checkpoint {name} already; choose another name, or delete it")]
+    #[error("checkpoint {name} already exists; choose another name or delete it")]
     CheckpointExists {
-        /// The name.
         name: CheckpointName,
     },
-    /// Names are unique.
-    #[error("there is a workload {name} already; choose another name")]
+    #[error("workload {name} already exists; choose another name")]
     WorkloadExists {
-        /// The name.
         name: WorkloadName,
     },
-    /// Only a running task has something to keep.
-    #[error("task {task} is not running but {phase:?}; only of a running task a checkpoint can be taken")]
+    #[error("task {task} is {phase:?}; only a running task can be checkpointed")]
     NothingToCheckpoint {
-        /// The task.
         task: TaskId,
-        /// Where it stands.
         phase: TaskPhase,
     },
-    /// One at a time.
-    #[error("checkpoint {checkpoint} of task {task} is being taken; wait until it is ready, or delete it")]
+    #[error("checkpoint {checkpoint} of task {task} is in progress; wait until it is ready, or delete it")]
     BeingCheckpointed {
-        /// The task.
         task: TaskId,
-        /// Which.
         checkpoint: CheckpointName,
     },
-    /// The task's node can't take one.
-    #[error("no checkpoint of task {task} can be taken on {node}: {obstacle}")]
+    /// The task's node is lost or has no working CRIU.
+    #[error("can't checkpoint task {task} on {node}: {obstacle}")]
     CannotCheckpoint {
-        /// The task.
         task: TaskId,
-        /// Its node.
         node: NodeName,
-        /// Why.
         obstacle: Obstacle,
     },
-    /// A checkpoint builds on one of its own task.
-    #[error("checkpoint {base} is of task {of}; one of task {task} can't build on it")]
+    /// The base of an incremental checkpoint must belong to the same task.
+    #[error("checkpoint {base} belongs to task {of}, so it can't be the base for a checkpoint of task {task}")]
     ForeignBase {
-        /// The base.
         base: CheckpointName,
-        /// What it is of.
+        /// The task that the base checkpoint belongs to.
         of: TaskId,
-        /// What was to be kept.
         task: TaskId,
     },
-    /// A checkpoint on top of it could never be restored.
-    #[error("checkpoint {base} builds on as many others as one may; take one that needs no other")]
+    /// The chain of incremental checkpoints is at its limit; a longer one couldn't be restored.
+    #[error("checkpoint {base} is at the maximum chain length; take a full checkpoint (omit --base)")]
     LongChain {
-        /// The base.
         base: CheckpointName,
     },
-    /// There is nothing to restore.
+    /// The checkpoint is still in progress or has failed.
     #[error("checkpoint {name} is not ready: {why}")]
     CheckpointNotReady {
-        /// The checkpoint.
         name: CheckpointName,
-        /// Why.
         why: String,
     },
-    /// All nodes that have its file, or the file of one that it builds on, are gone.
-    #[error("no node that is ready has all of checkpoint {name}: {nodes}")]
+    /// No ready node holds the file of the checkpoint, or of one of its bases.
+    #[error("checkpoint {name} or one of its bases is not available on any ready node: {nodes}")]
     NobodyHas {
-        /// The checkpoint.
         name: CheckpointName,
-        /// Who had it.
+        /// Text that names the nodes that held the missing file.
         nodes: String,
     },
-    /// The task isn't there, or isn't the same, any more.
-    #[error("task {task} can't go back to checkpoint {name}: {why}; or use `--as NAME` for a new workload")]
+    /// The checkpoint's original task no longer exists, or its template has changed.
+    #[error("can't restore checkpoint {name} into task {task}: {why}; or use `--as NAME` to restore it as a new workload")]
     NoPlace {
-        /// The checkpoint.
         name: CheckpointName,
-        /// The task.
         task: TaskId,
-        /// Why.
         why: String,
     },
-    /// No node has an image of that name.
-    #[error("there is no image {reference}")]
+    #[error("image {reference} not found")]
     UnknownImage {
-        /// The name.
         reference: String,
     },
-    /// Something names it, or was made from it.
+    /// A workload, revision or checkpoint still needs the image.
     #[error("image {reference} is in use by {user}")]
     ImageInUse {
-        /// The image.
         reference: String,
-        /// The first that does, for instance `workload/redis`.
+        /// The first object that uses the image, such as `workload/redis`.
         user: String,
     },
-    /// A task is about to be made of it.
-    #[error("task {task} is being restored from checkpoint {name}; wait until it runs")]
+    /// A checkpoint can't be deleted while a task is being restored from it.
+    #[error("task {task} is being restored from checkpoint {name}; wait until the task is running")]
     CheckpointInUse {
-        /// The checkpoint.
         name: CheckpointName,
-        /// The task.
         task: TaskId,
     },
-    /// No volume of that name.
-    #[error("there is no volume {id}; `clusterctl get volumes` lists them")]
+    #[error("volume {id} not found; run `clusterctl get volumes` to list volumes")]
     UnknownVolume {
-        /// The name.
         id: VolumeId,
     },
-    /// What is in it is out of reach.
-    #[error("volume {id} is on {node}, which is lost; repeat this when the node is back")]
+    #[error("volume {id} is on lost node {node}; retry when the node is ready again")]
     VolumeAway {
-        /// The volume.
         id: VolumeId,
-        /// Its node.
         node: NodeName,
     },
-    /// A user's failover isn't possible.
-    #[error("{task} can't fail over: {why}")]
+    /// A failover that a user requested isn't possible.
+    #[error("can't fail over task {task}: {why}")]
     NoFailover {
-        /// The task.
         task: TaskId,
-        /// What is in the way.
         why: String,
     },
-    /// A volume can't be attached or moved as asked.
+    /// A volume can't be attached or moved as requested.
     #[error("volume {id} {why}")]
     VolumeUnavailable {
-        /// The volume.
         id: VolumeId,
-        /// What is in the way, and what to do.
+        /// The rest of the message after the volume's name: the problem and its remedy.
         why: String,
     },
-    /// Its task may write to it.
+    /// A task may still write to the volume.
     #[error(
-        "task {task} uses volume {id}; scale its workload down first (`--wait` until the task has ended), or delete the workload"
+        "volume {id} is in use by task {task}; scale its workload down (with `--wait`) or delete the workload first"
     )]
     VolumeInUse {
-        /// The volume.
         id: VolumeId,
-        /// The task.
         task: TaskId,
     },
-    /// A volume is given to a slot, not to a name that another volume was left behind with.
-    #[error("a volume can't be attached as {id}; choose the name of a task's volume, for instance db-0/data")]
+    /// The attach target must be a slot's volume name, not the name of a detached volume.
+    #[error("can't attach a volume as {id}; the target must be the name of a task's volume, such as db-0/data")]
     NoSlot {
-        /// The name.
         id: VolumeId,
     },
-    /// A task can only run where all of its volumes are.
+    /// All volumes of a task must be on the same node.
     #[error(
-        "volume {id} is on {node}, but {other} of the same task is on {there}; `clusterctl volume move {id} --to {there}` brings them together"
+        "volume {id} is on {node}, but volume {other} of the same task is on {there}; run `clusterctl volume move {id} --to {there}` first"
     )]
     VolumesApart {
-        /// The volume.
         id: VolumeId,
-        /// The node that has it.
         node: NodeName,
-        /// Another one of the slot.
         other: Box<VolumeId>,
-        /// The node that has the other one.
+        /// The node that holds `other`.
         there: NodeName,
     },
-    /// It may only be silent for a moment.
+    /// A ready node can't be deleted without force, because its machine may still be running.
     #[error(
-        "{node} is ready: end its agent, and wait until it is lost; or use `--force` if its machine is off"
+        "node {node} is still ready; stop its agent and wait until it is lost, or use `--force` if the machine is off"
     )]
     NodeReady {
-        /// The node.
         node: NodeName,
     },
-    /// Its tasks would start elsewhere, with empty volumes.
+    /// Deleting the node would restart its tasks elsewhere, with empty volumes.
     #[error(
-        "tasks wait for {node} to come back: {}; `--force` gives up what they had there and starts them elsewhere",
+        "tasks are waiting for node {node} to come back: {}; use `--force` to abandon their data and reschedule them",
         tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NodeAwaited {
-        /// The node.
         node: NodeName,
-        /// Its tasks that nobody else may run.
+        /// The node's tasks that can't be rescheduled while the node might come back.
         tasks: Vec<TaskId>,
     },
-    /// What is in them would be out of reach.
+    /// Deleting the node would make the data in its volumes unreachable.
     #[error(
-        "{node} has volumes: {}; move their tasks away or delete them, or give them up with `--force`",
+        "node {node} still has volumes: {}; migrate their tasks, delete the volumes, or use `--force` to abandon them",
         volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NodeHasVolumes {
-        /// The node.
         node: NodeName,
-        /// All volumes that it has.
         volumes: Vec<VolumeId>,
     },
-    /// It belongs to a session that was declared lost, or to one that the
-    /// node has since replaced.
-    #[error("session {session} of {node} is over; it has to register again")]
+    /// The command belongs to an agent session that was declared lost or replaced by a newer one.
+    #[error("session {session} of node {node} has expired; the agent must register again")]
     SessionOver {
-        /// The node.
         node: NodeName,
-        /// The session.
         session: u64,
     },
-    /// A planner's command that the state has overtaken.
-    #[error("overtaken: {what}")]
+    /// The state changed between planning the command and applying it.
+    #[error("stale command, its precondition no longer holds: {what}")]
     Overtaken {
-        /// What is no longer so.
+        /// The precondition that held when the command was planned.
         what: String,
     },
 }
 
-/// What kind of answer a refusal is; chooses the code on the wire.
+/// The category of a [`Refusal`], which determines the gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A field is wrong whatever the state: `INVALID_ARGUMENT`.
+    /// The request is invalid regardless of the state: `INVALID_ARGUMENT`.
     Invalid,
-    /// There is no such thing: `NOT_FOUND`.
+    /// The object doesn't exist: `NOT_FOUND`.
     NotFound,
     /// The state has to change first: `FAILED_PRECONDITION`.
     Precondition,
-    /// Read again and repeat: `ABORTED`.
+    /// A concurrent change; the caller should re-read and retry: `ABORTED`.
     Conflict,
-    /// Nothing is left to give: `RESOURCE_EXHAUSTED`.
+    /// A resource is used up: `RESOURCE_EXHAUSTED`.
     Exhausted,
 }
 
 impl Refusal {
-    /// What kind of answer this is.
     pub fn kind(&self) -> Kind {
         match self {
             Refusal::UnknownWorkload { .. }
@@ -561,184 +445,152 @@ impl Refusal {
     }
 }
 
-/// A phase within a sentence.
+/// A migration phase in lowercase, for use in a message.
 fn word(phase: MigrationPhase) -> String {
     format!("{phase:?}").to_lowercase()
 }
 
-/// Why one node can't take, or let go of, one task.
+/// The reason a node is filtered out as the place, migration target or migration source of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Obstacle {
-    /// The leader doesn't hear from it.
-    #[error("it is lost")]
+    /// The leader has declared the node lost.
+    #[error("node is lost")]
     Lost,
-    /// The leader misses its heartbeats.
-    #[error("it is silent")]
+    /// The node is missing heartbeats, but isn't lost yet.
+    #[error("node is missing heartbeats")]
     Silent,
-    /// It doesn't meet a required node affinity.
-    #[error("its labels don't match `{selector}`")]
+    /// The node doesn't meet a required node affinity.
+    #[error("node labels don't match `{selector}`")]
     Selector {
-        /// The rule.
         selector: String,
     },
-    /// It has a taint that the task doesn't tolerate.
-    #[error("it has the taint {taint}")]
+    #[error("node has untolerated taint {taint}")]
     Taint {
-        /// The first such taint.
         taint: String,
     },
-    /// It lacks a workload that the task must run with.
-    #[error("it runs no task of {workload} (`affinity.with`)")]
+    /// The node lacks a workload that the task must be co-located with.
+    #[error("node runs no task of {workload} (`affinity.with`)")]
     Affinity {
-        /// That workload.
         workload: WorkloadName,
     },
-    /// It runs a workload that the task must stay away from.
-    #[error("it runs a task of {workload} (`affinity.awayFrom`)")]
+    /// The node runs a workload that the task must not be co-located with.
+    #[error("node runs a task of {workload} (`affinity.awayFrom`)")]
     AntiAffinity {
-        /// That workload.
         workload: WorkloadName,
     },
-    /// A strict topology spread wants the task in another domain.
-    #[error("its {key} has more of the workload's tasks than another (`topologySpread`)")]
+    /// A strict topology spread constraint requires the task to go to another domain.
+    #[error("node's {key} already has more of the workload's tasks than another {key} (`topologySpread`)")]
     Skew {
-        /// The label.
+        /// The node label that defines the topology domains.
         key: String,
     },
-    /// Too little of a counted resource.
+    /// The node has too little of a counted (extended) resource.
     #[error("insufficient {resource} (needs {needs}, {free} free)")]
     Counted {
-        /// The resource's name.
         resource: String,
-        /// What the task needs.
         needs: u64,
-        /// What is free.
         free: u64,
     },
-    /// Its memory is in use, whatever is reserved.
-    #[error("too little unused memory (the task uses {needs}, {free} left)")]
+    /// The node's actual memory usage, regardless of reservations, leaves too little for the task.
+    #[error("insufficient unused memory (the task uses {needs}, {free} left)")]
     MemoryInUse {
-        /// What the task uses.
+        /// The task's current memory usage.
         needs: MemoryBytes,
-        /// What a migration may still bring.
+        /// The amount of memory that migrations may still bring to the node.
         free: MemoryBytes,
     },
-    /// An operator keeps new tasks away.
-    #[error("it is cordoned")]
+    #[error("node is cordoned")]
     Cordoned,
-    /// An operator is emptying it.
-    #[error("it is being drained")]
+    #[error("node is being drained")]
     Draining,
-    /// Its agent reports too little free disk space.
-    #[error("its disk is nearly full")]
+    /// The node's agent reports too little free disk space.
+    #[error("node's disk is nearly full")]
     DiskPressure,
-    /// It lacks a label of the node selector.
-    #[error("it has no label {label}")]
+    /// The node lacks a label of the task's node selector.
+    #[error("node doesn't have label {label}")]
     Label {
-        /// `key=value`.
+        /// The missing label, as `key=value`.
         label: String,
     },
-    /// Something of an earlier stay is left there.
-    #[error("{migration} has not been cleaned up there yet")]
+    /// The node still has leftovers from an earlier migration of the task.
+    #[error("node has not finished cleaning up migration {migration}")]
     Leftover {
-        /// The migration that left it.
         migration: MigrationId,
     },
-    /// It has the task's volumes, and the leader doesn't hear from it.
-    #[error("it is lost, and it has volume {volume}")]
+    /// The node holds the task's volumes, but is lost.
+    #[error("node holds volume {volume} but is lost")]
     VolumeLost {
-        /// The first of them.
         volume: Box<VolumeId>,
-        /// Its name.
         node: NodeName,
     },
-    /// The task is a daemon's, and belongs to another node.
-    #[error("the task belongs to {node}")]
+    /// The task is a daemon task whose slot is assigned to another node.
+    #[error("the daemon task is bound to {node}")]
     Foreign {
-        /// That node.
         node: NodeName,
     },
-    /// The node doesn't let containers use a directory that the task needs.
-    #[error("it doesn't offer its directory {path} (`host_paths` in its configuration)")]
+    /// The node doesn't allow containers to mount a host path that the task needs.
+    #[error("node doesn't allow host path {path} (see `host_paths` in the agent's configuration)")]
     HostPath {
-        /// The directory.
         path: String,
     },
-    /// Tasks with `allowFrom` or `egress` can't run there.
-    #[error("it has no packet filter, which `allowFrom` and `egress` need")]
+    /// The node can't enforce network policies.
+    #[error("node has no firewall, which `allowFrom` and `egress` require")]
     NoPacketFilter,
-    /// The other node may have other files.
+    /// The task mounts a host path whose contents may differ between source and target.
     #[error(
-        "the task uses {path}, which isn't the same on both nodes (`shared_paths` in their configuration)"
+        "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` in the agents' configuration)"
     )]
     NotShared {
-        /// The directory.
         path: String,
     },
     /// The task's volumes are on another node.
     #[error("volume {volume} is on {node}")]
     Elsewhere {
-        /// The first of them.
         volume: Box<VolumeId>,
-        /// The node that has it.
         node: NodeName,
     },
-    /// It has no CRIU that works.
-    #[error("it has no working CRIU")]
+    #[error("node has no working CRIU")]
     NoCriu,
-    /// Images of a newer CRIU may mean nothing to its own.
-    #[error("its CRIU {has} is older than the source's {needs}")]
+    /// The node's CRIU may not understand images written by the source's newer CRIU.
+    #[error("node's CRIU {has} is older than the source's {needs}")]
     OlderCriu {
-        /// Its version.
         has: String,
-        /// The source's.
         needs: String,
     },
-    /// A program may have found them when it started.
-    #[error("its processors lack {lacks}, which the source's have")]
+    /// The node lacks CPU features of the source, which the application may have detected at startup.
+    #[error("node lacks CPU features of the source: {lacks}")]
     CpuFeatures {
-        /// The first of them.
+        /// The first of the missing features.
         lacks: String,
     },
-    /// Copying while the task runs was asked for.
-    #[error("it and the source can't find changed pages in the same way, which `mode: precopy` needs")]
+    /// Pre-copy was requested, but source and target share no dirty page tracking mechanism.
+    #[error("node and source have no dirty page tracking method in common, which `mode: precopy` requires")]
     NoEngine,
-    /// Too little processor.
     #[error("insufficient cpu (needs {needs}, {free} free)")]
     Cpu {
-        /// What the task needs.
         needs: CpuMillis,
-        /// What is free.
         free: CpuMillis,
     },
-    /// Too little memory.
     #[error("insufficient memory (needs {needs}, {free} free)")]
     Memory {
-        /// What the task needs.
         needs: MemoryBytes,
-        /// What is free.
         free: MemoryBytes,
     },
-    /// Too little room for volumes.
-    #[error("insufficient disk for volumes (needs {needs}, {free} left; a smaller `size` may do)")]
+    #[error("insufficient disk for volumes (needs {needs}, {free} left; try a smaller `size`)")]
     Disk {
-        /// What the task's volumes need.
         needs: MemoryBytes,
-        /// What no other volume may take.
+        /// Disk capacity that isn't reserved by other volumes.
         free: MemoryBytes,
     },
-    /// Too few processes.
     #[error("insufficient pids (needs {needs}, {free} free)")]
     Pids {
-        /// What the task needs.
         needs: u64,
-        /// What is free.
         free: u64,
     },
 }
 
 impl Obstacle {
-    /// How much there is of what is short; zero where nothing is counted.
+    /// The free amount of the insufficient resource, or zero if the blocker isn't about a resource.
     pub fn free(&self) -> u64 {
         match self {
             Obstacle::Cpu { free, .. } => free.0,

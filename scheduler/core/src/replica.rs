@@ -1,16 +1,14 @@
-//! One voter: a raft node and the state that its log makes.
+//! A Raft voter: the Raft node and the state machine that its log drives.
 //!
-//! Sans-io. Inputs are [`Replica::tick`], [`Replica::step`],
-//! [`Replica::propose`] and [`Replica::read_index`]; after any number of them
-//! the host calls [`Replica::ready`] until it returns nothing, and performs
-//! each [`Effects`] in its order: **persist, then send, then answer**; only
-//! what a leader may send early goes before. The replica's state already
-//! holds what the effects describe; nobody looks at it until the host has
-//! persisted.
+//! Sans-I/O. The inputs are [`Replica::tick`], [`Replica::step`], [`Replica::propose`] and
+//! [`Replica::read_index`]. After any number of them, the host calls [`Replica::ready`] until it returns
+//! `None`, and performs each [`Effects`] in order: **persist, then send, then respond**. Only a leader's
+//! early messages may be sent before persisting. The replica's state already includes the effects, so it must
+//! not be read until the host has persisted them.
 //!
-//! Membership is fixed, and in the log: [`Replica::found`] persists a first
-//! snapshot that names the cluster and all voters. Until then a replica neither
-//! campaigns nor answers, so one that has lost its data never votes again.
+//! Membership is fixed and stored in the log: [`Replica::found`] persists an initial snapshot with the
+//! cluster id and all voters. Until then a replica neither campaigns nor responds, so one that has lost its
+//! data never votes again.
 
 mod continuity;
 mod draft;
@@ -44,42 +42,40 @@ use setup::{check_config, decode, first_snapshot, raft_config};
 use std::collections::BTreeMap;
 use timeouts::{enforce_timeout, mix};
 
-/// One voter.
+/// One member of the schedulers' Raft group, with its copy of the replicated state.
 pub struct Replica {
     raw: RawNode<MemoryLog>,
     state: State,
     config: Config,
     tickets: u64,
-    /// Proposals under way, by index: the term and ticket of each.
+    /// The term and ticket of each pending proposal, by log index.
     proposals: BTreeMap<u64, (u64, Ticket)>,
-    /// Reads that raft has confirmed for an index not applied yet.
+    /// Reads that Raft has confirmed at an index that isn't applied yet.
     confirmed: Vec<(Ticket, u64)>,
-    /// Reads that raft has not confirmed.
+    /// Reads that haven't been served yet.
     reads: Vec<Ticket>,
-    /// Index and fingerprint of the last snapshot that this replica has taken.
+    /// Index and fingerprint of this replica's latest snapshot.
     digest: Option<(u64, u64)>,
-    /// Whether the other voters have yet to compare their snapshot with it.
+    /// Whether a comparison of the latest snapshot has yet to be proposed.
     compare: bool,
-    /// What the leader says of its snapshot, if this replica's isn't written yet.
+    /// Index and fingerprint of the leader's snapshot, to compare once this replica's own is serialized.
     expected: Option<(u64, u64)>,
-    /// Whether a snapshot is being written down.
+    /// Whether a snapshot is being serialized.
     drafting: bool,
-    /// What a finished snapshot has the host persist.
+    /// A finished snapshot that the host has yet to persist.
     compacted: Option<Persist>,
-    /// Ticks since the first entry was applied that no comparison covers; `None` if there is no such entry.
+    /// Ticks since the oldest applied entry that no state comparison covers, or `None` if there is no such
+    /// entry.
     uncompared_ticks: Option<usize>,
-    /// Positions that other voters have sent, and that this log lacks.
+    /// Log positions received from other voters that this log doesn't contain, by voter id.
     disputed: BTreeMap<u64, LogPosition>,
-    /// What a message has revealed. The next [`Replica::ready`] returns it.
+    /// A fatal error detected in a message. The next [`Replica::ready`] returns it.
     fatal: Option<Fatal>,
     logger: slog::Logger,
 }
 
 impl Replica {
-    /// Begins, with what was persisted before, if anything was.
-    ///
-    /// # Errors
-    /// What was stored can't be used.
+    /// Creates a replica from its persisted data, which is empty on the first start.
     pub fn new(config: Config, stored: Recovered, logger: &slog::Logger) -> Result<Replica, StartError> {
         let snapshot = match &stored.snapshot {
             Some(bytes) => decode("snapshot", bytes)?,
@@ -117,10 +113,12 @@ impl Replica {
         })
     }
 
-    /// Makes an empty replica a voter of a new cluster. Idempotent. It is durable with the next effects.
+    /// Bootstraps an empty replica as a voter of a new cluster. Idempotent. The change is persisted with the
+    /// next effects.
     ///
     /// # Errors
-    /// The replica has another cluster, or the founding doesn't name this process; nothing has changed.
+    /// The replica already belongs to another cluster, or `founding` doesn't list this process and its
+    /// voters. Nothing is changed.
     pub fn found(&mut self, founding: &Founding) -> Result<(), StartError> {
         let cluster = founding.cluster();
         if let Some(own) = self.cluster() {
@@ -137,12 +135,11 @@ impl Replica {
         Ok(())
     }
 
-    /// How this replica was set up.
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// The term and index of the last entry in the log. Of two logs, Raft takes the one with the larger pair.
+    /// The term and index of the last log entry. Raft considers the log with the larger pair more up to date.
     pub fn last_entry(&self) -> (u64, u64) {
         (self.raw.raft.raft_log.last_term(), self.raw.raft.raft_log.last_index())
     }
@@ -151,50 +148,50 @@ impl Replica {
         self.state.identity().cluster()
     }
 
-    /// The replicated state as of the last entry that was applied here.
+    /// The replicated state as of the last locally applied entry.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// This voter.
+    /// This voter's Raft id.
     pub fn id(&self) -> u64 {
         self.config.id
     }
 
-    /// The present term.
+    /// The current Raft term.
     pub fn term(&self) -> u64 {
         self.raw.raft.term
     }
 
-    /// Who leads, as far as this voter knows.
+    /// The leader's id, if this voter knows it.
     pub fn leader(&self) -> Option<u64> {
         Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID)
     }
 
-    /// Whether this voter leads and has applied all that its predecessors
-    /// committed: only then may it plan and answer.
+    /// Whether this voter is the leader and has applied all entries committed in earlier terms. Only then may
+    /// it plan and serve requests.
     pub fn leads(&self) -> bool {
         let applied = self.raw.store().term_of(self.state.applied());
         self.raw.raft.state == StateRole::Leader && applied == Some(self.raw.raft.term)
     }
 
-    /// One tick of the clock has passed.
+    /// Advances Raft's logical clock by one tick.
     pub fn tick(&mut self) {
         self.raw.tick();
         self.uncompared_ticks = self.uncompared_ticks.map(|ticks| ticks + 1);
         if self.leads()
             && self.uncompared_ticks.take_if(|ticks| *ticks >= self.config.compare_ticks).is_some()
         {
-            // Refused only when too much is under way; then the next entry starts the count again.
+            // Fails only if too many proposals are pending; the next entry then restarts the count.
             drop(self.append(&Command::new(self.state.clock_ms(), Op::TakeSnapshot)));
         }
         enforce_timeout(&mut self.raw, self.config.seed);
     }
 
-    /// A message from another voter has arrived.
+    /// Processes a message from another voter.
     ///
     /// # Errors
-    /// It can't be used; nothing has changed.
+    /// The message is malformed, misdirected or rejected by Raft. Nothing is changed.
     pub fn step(&mut self, bytes: &[u8]) -> Result<(), StepError> {
         let (header, bytes) = Header::decode(bytes).ok_or(StepError::NoHeader)?;
         let theirs = header.sender.cluster;
@@ -205,7 +202,7 @@ impl Replica {
         if message.to != self.config.id {
             return Err(StepError::Misdirected { to: message.to });
         }
-        // A proposal or a read that a follower passed on would have no answer.
+        // Reject proposals and reads forwarded by a follower, because they would never get a response.
         if matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex) {
             return Err(StepError::Raft(raft::Error::ProposalDropped));
         }
@@ -217,7 +214,8 @@ impl Replica {
         Ok(stepped?)
     }
 
-    /// Whether Raft may see a message.
+    /// Checks a message's log position against the local log, and returns whether to pass the message to
+    /// Raft.
     fn is_continuous(&mut self, header: &Header, message: &Message) -> bool {
         let own =
             OwnLog { identity: self.state.identity(), term: self.term(), last_index: self.last_entry().1 };
@@ -230,10 +228,10 @@ impl Replica {
         false
     }
 
-    /// Puts a command into the log. Its answer comes with some later effects.
+    /// Appends a command to the log. The result is returned under the ticket in later [`Effects`].
     ///
     /// # Errors
-    /// It was not taken up; nothing has changed.
+    /// The proposal was rejected. Nothing is changed.
     pub fn propose(&mut self, command: &Command) -> Result<Ticket, NotTaken> {
         self.check_leads()?;
         let (needs, level) = (command.op.needs(), self.state.level());
@@ -249,18 +247,16 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// The entry's context names this leadership: see [`LogPosition::leadership`].
+    /// Proposes a command to Raft, tagging the entry with this leadership's id (see
+    /// [`LogPosition::leadership`]).
     fn append(&mut self, command: &Command) -> Result<(), NotTaken> {
         let leadership = mix(self.config.nonce ^ mix(self.term()));
         let bytes = codec::encode_command(command)?;
         self.raw.propose(leadership.to_be_bytes().to_vec(), bytes).map_err(|_| NotTaken::Busy)
     }
 
-    /// Asks whether this voter still leads, so that what it has applied by
-    /// then may be read.
-    ///
-    /// # Errors
-    /// It was not taken up.
+    /// Starts a linearizable read (Raft ReadIndex). The state may be read once later [`Effects`] confirm that
+    /// this voter is still the leader.
     pub fn read_index(&mut self) -> Result<Ticket, NotTaken> {
         self.check_leads()?;
         let ticket = self.ticket();
@@ -269,27 +265,26 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// Hands the leadership to another voter, before a planned stop.
+    /// Transfers leadership to another voter, such as before a planned shutdown.
     pub fn transfer_leader(&mut self, to: u64) {
         self.raw.transfer_leader(to);
     }
 
-    /// A message to a voter could not be sent.
+    /// Reports that a message to a voter couldn't be sent.
     pub fn unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
     }
 
-    /// Says how the sending of a snapshot went. Without this raft sends that
-    /// voter nothing more.
+    /// Reports whether a snapshot was delivered. Until this is called, Raft sends that voter no more entries.
     pub fn snapshot_sent(&mut self, to: u64, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to, status);
     }
 
-    /// What the host must do now; `None` when there is nothing.
+    /// Returns the effects that the host must perform now, or `None` if there are none.
     ///
     /// # Errors
-    /// The process must stop.
+    /// Any error is fatal: the process must stop.
     pub fn ready(&mut self) -> Result<Option<Effects>, Fatal> {
         if let Some(fatal) = self.fatal.take() {
             return Err(fatal);
@@ -312,8 +307,8 @@ impl Replica {
         Ok(if idle { None } else { Some(effects) })
     }
 
-    /// One round of raft's own cycle. What it calls persisted here, the host
-    /// persists before anything of these effects is seen outside.
+    /// Processes one raft-rs `Ready`. Entries are reported to Raft as persisted here, which is safe because
+    /// the host persists them before any of these effects become visible.
     fn turn(&mut self, effects: &mut Effects) -> Result<(), Fatal> {
         let mut ready = self.raw.ready();
         effects.early = self.envelopes(&ready.take_messages());
@@ -326,7 +321,7 @@ impl Replica {
         if let Some(hard_state) = ready.hs() {
             self.raw.mut_store().set_hard_state(hard_state.clone());
         }
-        // A commit index alone is not worth a sync: a restart finds it again.
+        // A new commit index alone isn't worth an fsync: it is learned again after a restart.
         if ready.must_sync() {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
@@ -385,7 +380,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Answers the proposal that had this index, if it was made here.
+    /// Responds to the local proposal at this entry's index, if there is one.
     fn answer(&mut self, entry: &Entry, result: Result<crate::Reply, crate::Refusal>, effects: &mut Effects) {
         if let Some((term, ticket)) = self.proposals.remove(&entry.index) {
             let done = Done { index: entry.index, result };
@@ -394,7 +389,7 @@ impl Replica {
         }
     }
 
-    /// Takes a leader's snapshot in place of all that is here.
+    /// Replaces the local state and log with a snapshot from the leader.
     fn restore(&mut self, snapshot: Snapshot, effects: &mut Effects) -> Result<(), Fatal> {
         let state = codec::decode_state(&snapshot.data)?;
         if let Err(LogMismatch::Behind { seen }) =
@@ -412,23 +407,23 @@ impl Replica {
         Ok(())
     }
 
-    /// Entries between two snapshots: the same on all replicas, so that they can compare theirs. A large state is written
-    /// down less often, or that would take more than all else.
+    /// The number of entries between snapshots. It is the same on all replicas so that they can compare
+    /// snapshots, and grows with the task count so that serialization doesn't dominate.
     fn snapshot_every(&self) -> u64 {
         let every = self.config.snapshot_every;
         every * (self.state.tasks().len() as u64 / every).max(1).next_power_of_two()
     }
 
-    /// A [`Draft`] has been written down: old entries can be forgotten. Call [`Replica::ready`] next.
+    /// Installs a serialized [`Draft`] and compacts the log. Call [`Replica::ready`] next.
     ///
     /// # Errors
-    /// It differs from the leader's: the process must stop.
+    /// The snapshot differs from the leader's: the process must stop.
     pub fn finish_snapshot(&mut self, finished: Finished) -> Result<(), Fatal> {
         self.drafting = false;
         let Finished { snapshot, bytes, fingerprint } = finished;
         let index = snapshot.get_metadata().index;
         if index <= self.raw.store().snapshot_index() {
-            // A leader's snapshot has taken its place.
+            // A snapshot from the leader has superseded this one.
             return Ok(());
         }
         self.raw.mut_store().compact(snapshot, self.config.entries_kept);
@@ -439,8 +434,8 @@ impl Replica {
         self.check_expected()
     }
 
-    /// The leader has every replica compare snapshots once per snapshot. If
-    /// the proposal is lost, the next snapshot's will do.
+    /// On the leader, proposes that all replicas compare the latest snapshot. A lost proposal isn't retried,
+    /// because the next snapshot is compared anyway.
     fn propose_comparison(&mut self) {
         if std::mem::take(&mut self.compare)
             && self.leads()
@@ -448,7 +443,7 @@ impl Replica {
         {
             let op = Op::Compare { release: codec::RELEASE.into(), index, digest };
             let command = Command::new(self.state.clock_ms(), op);
-            // Refused only when too much is under way.
+            // Fails only if too many proposals are pending.
             drop(self.append(&command));
         }
     }
@@ -464,7 +459,7 @@ impl Replica {
         self.check_expected()
     }
 
-    /// Compares the last snapshot with the leader's, once both are there.
+    /// Compares the latest local snapshot with the leader's, once both fingerprints are known.
     fn check_expected(&self) -> Result<(), Fatal> {
         match (self.expected, self.digest) {
             (Some((index, leaders)), Some((own_index, own))) if index == own_index && leaders != own => {
@@ -474,7 +469,7 @@ impl Replica {
         }
     }
 
-    /// Once the leadership is lost, nobody here will hear of the rest.
+    /// Fails all pending proposals and reads after leadership is lost, because their outcome is unknown here.
     fn fail_if_deposed(&mut self, effects: &mut Effects) {
         if self.raw.raft.state == StateRole::Leader {
             return;
@@ -523,7 +518,7 @@ impl Replica {
     }
 }
 
-/// Whether this program can go along with a cluster.
+/// Checks that this scheduler supports the given cluster version.
 fn check_level(config: &Config, level: Level) -> Result<(), TooOld> {
     let knows = config.knows;
     if level > knows { Err(TooOld { level, knows }) } else { Ok(()) }

@@ -1,13 +1,13 @@
-//! Consistency groups of volumes, and what can be said about their replicas. Queries only: `plan/copies.rs` decides, and
-//! `apply/copies.rs` changes the state.
+//! Read-only queries about consistency groups of volumes and their replicas. The planner makes the
+//! replication decisions, and `apply` changes the state.
 //!
-//! The volumes of a slot are one group. So are volumes that were left behind together. A group is snapshotted at one moment,
-//! replicated to one node, failed over and moved as a whole.
+//! The volumes of a slot form one group, as do volumes that were detached together. A group is snapshotted
+//! atomically, replicated to one node, and failed over or moved as a whole.
 //!
 //! ```text
 //! no replica -> being created -> complete, lagging <-> in sync (no task writes) -> becomes the primary (drain, move)
 //!                    ^                  |  '-> becomes the primary (failover, within maxLag or by a user)
-//!                    '------------------'  another node is chosen: the complete replica is retired, and kept until then
+//!                    '------------------'  new node chosen: the old replica is kept until the new one is complete
 //! ```
 
 use crate::state::State;
@@ -18,29 +18,29 @@ use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeCopy};
 use std::fmt;
 use std::time::Duration;
 
-/// Volumes that are replicated, failed over and moved together. There is at least one, and all are on one node.
+/// A consistency group: volumes that are replicated, failed over and moved together. It is never empty, and
+/// all its volumes are on one node.
 #[derive(Debug, Clone)]
 pub struct VolumeGroup<'a> {
     state: &'a State,
     volumes: Vec<&'a Volume>,
 }
 
-/// Why a slot whose node is lost doesn't continue from a replica by itself.
+/// Why a slot can't automatically fail over to its volume replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverBlocker {
-    /// The node with the volumes isn't lost.
+    /// The primary's node isn't lost.
     PrimaryReady(NodeName),
-    /// No node has one snapshot of all volumes.
+    /// No node has a consistent snapshot of all volumes in the group.
     NoCompleteReplica,
     /// The replica's node is lost, too.
     ReplicaLost(NodeName),
-    /// A failover would lose more than the workload allows.
+    /// The replication lag exceeds the workload's `maxLag`.
     TooFarBehind {
         /// The replica's node.
         node: NodeName,
-        /// How much would be lost.
+        /// The period of writes that a failover would lose.
         lag: Duration,
-        /// The workload's limit.
         max_lag: Duration,
     },
 }
@@ -80,22 +80,22 @@ impl<'a> VolumeGroup<'a> {
         })
     }
 
-    /// The members, ordered by name.
+    /// The group's volumes, ordered by name.
     pub fn volumes(&self) -> impl Iterator<Item = &'a Volume> + '_ {
         self.volumes.iter().copied()
     }
 
-    /// The member that stands for the group in commands.
+    /// The volume that represents the group in commands.
     pub fn first(&self) -> &'a Volume {
         self.volumes[0]
     }
 
-    /// Copies of the members, for changing the state.
+    /// Clones the group's volumes, so that the caller can modify the state.
     pub(crate) fn to_vec(&self) -> Vec<Volume> {
         self.volumes().cloned().collect()
     }
 
-    /// The node that receives snapshots of all members.
+    /// The node that all of the group's volumes are replicated to, if there is one.
     pub fn replica_node(&self) -> Option<&'a NodeName> {
         let node = &self.first().copy.as_ref()?.node;
         self.volumes()
@@ -103,12 +103,13 @@ impl<'a> VolumeGroup<'a> {
             .then_some(node)
     }
 
-    /// Whether any member has a replica, complete or not.
+    /// Whether any volume in the group has a replica, complete or not.
     pub fn has_replicas(&self) -> bool {
         self.volumes().any(|volume| volume.replicas().next().is_some())
     }
 
-    /// The first member's part of a replica that has one snapshot of all members.
+    /// The first volume's replica within a consistent snapshot of the whole group, if there is such a
+    /// snapshot.
     pub fn complete_replica(&self) -> Option<&'a VolumeCopy> {
         let is_complete = |replica: &&VolumeCopy| {
             replica.at_ms.is_some() && self.volumes().all(|volume| counterpart(volume, replica).is_some())
@@ -116,13 +117,13 @@ impl<'a> VolumeGroup<'a> {
         self.first().replicas().find(is_complete)
     }
 
-    /// Whether the node that receives snapshots has every write to every member.
+    /// Whether the replica has every write to every volume in the group.
     pub fn is_in_sync(&self) -> bool {
         let in_sync = |volume: &Volume| volume.copy.as_ref().is_some_and(|copy| copy.in_sync);
         self.replica_node().is_some() && self.volumes().all(in_sync)
     }
 
-    /// Whether no task can write to the volumes before one is placed again.
+    /// Whether the volumes can't be written until a task is placed on them again.
     pub fn is_idle(&self) -> bool {
         let (state, slot) = (self.state, &self.first().id.task);
         let is_carried = !self.first().id.is_left_behind() && state.carried_volumes(slot).next().is_some();
@@ -132,7 +133,7 @@ impl<'a> VolumeGroup<'a> {
         })
     }
 
-    /// The replication that the group's workload asks for.
+    /// The replication policy of the group's workload.
     pub fn policy(&self) -> Option<ReplicationPolicy> {
         self.spec()?.template.replication()
     }
@@ -143,7 +144,7 @@ impl<'a> VolumeGroup<'a> {
         self.state.workload(&id.task.workload).filter(|_| !id.is_left_behind()).map(|workload| &workload.spec)
     }
 
-    /// The node that a user wants the group on.
+    /// The node that a user has requested the group be moved to.
     pub fn destination(&self) -> Option<&'a NodeName> {
         self.volumes().find_map(|volume| volume.destination.as_ref())
     }
@@ -155,7 +156,8 @@ impl<'a> VolumeGroup<'a> {
         (is_drained && !is_seated) || self.destination().is_some()
     }
 
-    /// The disk capacity that a replica on a node needs beyond what the node already holds of one.
+    /// The additional disk capacity that a node needs for the group's replica, beyond the volume replicas it
+    /// already holds.
     pub(crate) fn bytes_needed_on(&self, node: &NodeName) -> u64 {
         let missing = self.volumes().filter(|volume| volume.replicas().all(|replica| replica.node != *node));
         missing.map(|volume| volume.reserved_bytes).fold(0, u64::saturating_add)
@@ -173,16 +175,15 @@ impl<'a> VolumeGroup<'a> {
         is_wanted && node.is_open() && node.name != self.first().node && self.fits(node)
     }
 
-    /// How many of the latest writes a replica lacks, if the task could write until `until_ms`.
+    /// The replication lag: the period of writes that a replica lacks, if the task could write until
+    /// `until_ms`.
     pub fn lag(replica: &VolumeCopy, until_ms: u64) -> Duration {
         let lag_ms = if replica.in_sync { 0 } else { until_ms.saturating_sub(replica.at_ms.unwrap_or(0)) };
         Duration::from_secs(lag_ms.div_ceil(1000))
     }
 
-    /// The replica from which the group's task continues without asking the user.
-    ///
-    /// # Errors
-    /// Why there is none.
+    /// Returns the replica that the group's task can fail over to automatically, or the reason why there is
+    /// none.
     pub fn failover(&self) -> Result<&'a VolumeCopy, FailoverBlocker> {
         let primary = &self.first().node;
         let lost = self.state.node(primary).filter(|node| node.liveness == Liveness::Lost);
@@ -192,13 +193,13 @@ impl<'a> VolumeGroup<'a> {
         if !self.state.is_ready(&node) {
             return Err(FailoverBlocker::ReplicaLost(node));
         }
-        // The node has stopped the task by itself by the time it is declared lost.
+        // By the time a node is declared lost, it has already stopped the task on its own.
         let (lag, max_lag) = (Self::lag(replica, lost.since_ms), self.policy().unwrap_or_default().max_lag);
         if lag > max_lag { Err(FailoverBlocker::TooFarBehind { node, lag, max_lag }) } else { Ok(replica) }
     }
 }
 
-/// A volume's part of the same snapshot on the same node as another member's replica.
+/// A volume's replica that is on the same node and from the same snapshot as `other`.
 pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeCopy) -> Option<&'v VolumeCopy> {
     volume.replicas().find(|replica| replica.node == other.node && replica.at_ms == other.at_ms)
 }
@@ -206,19 +207,20 @@ pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeCopy) -> Option<
 impl fmt::Display for FailoverBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::PrimaryReady(node) => write!(f, "its volumes are on {node}, which isn't lost"),
-            Self::NoCompleteReplica => write!(f, "there is no complete replica"),
+            Self::PrimaryReady(node) => write!(f, "the task's volumes are on {node}, which is not lost"),
+            Self::NoCompleteReplica => write!(f, "no complete volume replica exists"),
             Self::ReplicaLost(node) => write!(f, "the replica is on {node}, which is lost too"),
             Self::TooFarBehind { node, lag, max_lag } => {
                 let [lag, max_lag] = [lag, max_lag].map(|time| humantime::format_duration(*time));
-                write!(f, "the replica on {node} is {lag} behind, more than maxLag ({max_lag})")
+                write!(f, "the replica on {node} is {lag} behind, which exceeds maxLag ({max_lag})")
             }
         }
     }
 }
 
 impl State {
-    /// Whether a slot can go on although the node with its volumes is lost: another node has a recent replica of all of them.
+    /// Whether a slot whose volumes are on a lost node can fail over, because another node has a recent
+    /// replica of all of them.
     pub(crate) fn has_heir(&self, slot: &TaskId) -> bool {
         VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
     }

@@ -1,4 +1,5 @@
-//! How many tasks may be interrupted by what can wait: drains, updates and rebalancing.
+//! Disruption budgets: how many tasks may be interrupted voluntarily by drains, rolling updates and
+//! rebalancing.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -6,7 +7,7 @@ use dray_model::ids::WorkloadName;
 use dray_model::{Desired, Task, Workload};
 use std::collections::BTreeMap;
 
-/// What is left of each workload's `disruptionBudget`, once the steps planned so far are done.
+/// Each workload's remaining disruption budget, after the steps planned so far.
 #[derive(Clone)]
 pub(crate) struct Spares<'a> {
     state: &'a State,
@@ -18,33 +19,35 @@ impl<'a> Spares<'a> {
         Spares { state, left: BTreeMap::new() }
     }
 
-    /// Whether a task may be interrupted; notes that it will be.
+    /// Consumes budget to disrupt a task. Returns `false` if the budget is exhausted.
     pub(crate) fn take(&mut self, task: &'a Task) -> bool {
         self.left_for(task).is_none_or(|left| std::mem::replace(left, left.saturating_sub(1)) > 0)
     }
 
-    /// Whether a task may be interrupted.
+    /// Whether the budget allows disrupting a task.
     pub(crate) fn allows(&mut self, task: &'a Task) -> bool {
         self.left_for(task).is_none_or(|left| *left > 0)
     }
 
-    /// `None` for a task that doesn't serve: it is missing already.
+    /// Returns the remaining budget of a task's workload. `None` if the task is already unavailable and so
+    /// needs no budget.
     fn left_for(&mut self, task: &'a Task) -> Option<&mut u32> {
         let workload = self.state.workload(&task.id.workload).filter(|_| serves(self.state, task))?;
         Some(self.left.entry(&workload.name).or_insert_with(|| spare(self.state, workload)))
     }
 }
 
-/// How many more tasks of a workload may be missing.
+/// Returns how many more tasks of a workload may become unavailable.
 fn spare(state: &State, workload: &Workload) -> u32 {
     let Some(may_be_missing) = workload.spec.max_unavailable else { return u32::MAX };
     serving(state, workload).saturating_sub(promised(workload).saturating_sub(may_be_missing))
 }
 
-/// Whether a task may be moved away by a drain or by rebalancing, now or after a while.
+/// Checks that the disruption budget lets a drain or the balancer migrate a task, now or after in-progress
+/// migrations finish.
 ///
 /// # Errors
-/// When too many tasks of its workload are missing, for other reasons than a move.
+/// Too many of the workload's tasks are unavailable for reasons other than migration.
 pub(crate) fn check_serving(state: &State, task: &Task) -> Result<(), Refusal> {
     let Some(workload) = state.workload(&task.id.workload) else { return Ok(()) };
     let Some(max_unavailable) = workload.spec.max_unavailable else { return Ok(()) };
@@ -57,7 +60,7 @@ pub(crate) fn check_serving(state: &State, task: &Task) -> Result<(), Refusal> {
     Err(Refusal::MustServe { task: task.id.clone(), max_unavailable, missing })
 }
 
-/// How many tasks a workload has when nothing is amiss, without those that an update adds.
+/// Returns a workload's desired task count, excluding surge tasks.
 fn promised(workload: &Workload) -> u32 {
     workload.wanted().saturating_sub(workload.extra())
 }
@@ -67,7 +70,7 @@ fn serving(state: &State, workload: &Workload) -> u32 {
     u32::try_from(serving).unwrap_or(u32::MAX)
 }
 
-/// Whether a task is ready, and nothing is about to interrupt it.
+/// Whether a task is ready and isn't stopping or migrating.
 fn serves(state: &State, task: &Task) -> bool {
     task.observed.is_ready()
         && task.desired == Desired::Run

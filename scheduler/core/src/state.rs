@@ -1,8 +1,8 @@
-//! Everything that is replicated, and indexes derived from it.
+//! The replicated cluster state, and the indexes derived from it.
 //!
-//! Only [`crate::apply()`] writes here. Every write goes through a method that
-//! keeps the indexes true and notes the change for those who watch; a
-//! snapshot holds the [`Tables`] alone, and the indexes are made anew.
+//! Only [`crate::apply()`] modifies the state. Every write goes through a method that keeps the indexes
+//! consistent and records the change for watchers. A snapshot contains only the [`Tables`]; the indexes are
+//! rebuilt on load.
 
 mod addresses;
 mod events;
@@ -50,7 +50,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use usage::Usage;
 
-/// What a snapshot holds.
+/// The persistent part of the state, which is stored in a Raft snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Tables {
     pub(crate) level: Level,
@@ -59,13 +59,13 @@ pub struct Tables {
     pub(crate) identity: Identity,
     pub(crate) addresses: Addresses,
     pub(crate) workloads: BTreeMap<WorkloadName, Workload>,
-    /// Every revision's template that a task still runs, that is remembered, and the present one; pinned to one content of its
-    /// image.
+    /// Templates of the current revision, of revisions that tasks still run, and of the revision history.
+    /// Images are pinned by digest.
     pub(crate) templates: BTreeMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) grants: Grants,
     pub(crate) nodes: BTreeMap<NodeName, Node>,
-    /// The index at which each node last registered: its session's number.
+    /// Each node's session ID: the log index of its latest registration.
     pub(crate) sessions: BTreeMap<NodeName, u64>,
     pub(crate) migrations: Migrations,
     pub(crate) images: BTreeMap<String, Image>,
@@ -75,7 +75,7 @@ pub struct Tables {
     pub(crate) balancer: BalancerSettings,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: Addresses,
-    /// Secrets of all kinds, by `KIND/NAME`.
+    /// Secrets of all kinds, keyed by `KIND/NAME`.
     pub(crate) secrets: BTreeMap<String, Secret>,
     pub(crate) events: Events,
     pub(crate) requests: Requests,
@@ -88,9 +88,9 @@ pub struct State {
     usage: Usage,
     shares: Shares,
     progress: Progress,
-    /// The tasks that are to be restored from a checkpoint.
+    /// Tasks that will be restored from a checkpoint.
     restoring: BTreeSet<TaskId>,
-    /// The workloads that have a `with` or an `awayFrom` rule.
+    /// Workloads that have an `affinity.with` or `affinity.awayFrom` rule.
     neighborly: BTreeSet<WorkloadName>,
     changes: Vec<Change>,
     concerned: Concerned,
@@ -99,7 +99,7 @@ pub struct State {
 }
 
 impl State {
-    /// An empty cluster. All voters begin with the same one.
+    /// Creates the state of an empty cluster. All Raft voters start from the same state.
     pub fn new(cidr: ClusterCidr) -> State {
         State::from_tables(Tables {
             level: Level::FIRST,
@@ -154,100 +154,94 @@ impl State {
         &self.tables
     }
 
-    /// The index of the last entry that was applied.
+    /// Returns the index of the last applied log entry.
     pub fn applied(&self) -> u64 {
         self.tables.applied
     }
 
-    /// The rules that the cluster goes by.
+    /// Returns the cluster version, which determines how commands are applied.
     pub fn level(&self) -> Level {
         self.tables.level
     }
 
-    /// How load is balanced.
+    /// Returns the load balancer's settings.
     pub fn balancer(&self) -> &BalancerSettings {
         &self.tables.balancer
     }
 
-    /// The workloads that have a `with` or an `awayFrom` rule.
+    /// Returns the workloads that have an `affinity.with` or `affinity.awayFrom` rule.
     pub(crate) fn with_neighbor_rules(&self) -> impl Iterator<Item = &Workload> {
         self.neighborly.iter().filter_map(|name| self.workload(name))
     }
 
-    /// The nodes that answer for all when there is no leader.
+    /// Returns the witness nodes, which agents consult when there is no leader.
     pub fn councils(&self) -> &Councils {
         &self.tables.councils
     }
 
-    /// The latest leader's time that any command carried, in Unix
-    /// milliseconds. Never goes back.
+    /// Returns the latest leader timestamp of any applied command, in Unix milliseconds. Never decreases.
     pub fn clock_ms(&self) -> u64 {
         self.tables.clock_ms
     }
 
-    /// Which cluster this is, and whether it is on hold.
+    /// Returns the cluster's identity, including whether the cluster is on hold.
     pub fn identity(&self) -> &Identity {
         &self.tables.identity
     }
 
-    /// The cluster's address range.
+    /// Returns the cluster's IP address range.
     pub fn cidr(&self) -> ClusterCidr {
         self.tables.addresses.cidr()
     }
 
-    /// All workloads.
     pub fn workloads(&self) -> &BTreeMap<WorkloadName, Workload> {
         &self.tables.workloads
     }
 
-    /// One workload.
     pub fn workload(&self, name: &WorkloadName) -> Option<&Workload> {
         self.tables.workloads.get(name)
     }
 
-    /// The template of a revision that is present or still run.
+    /// Returns the template of a workload revision, if it is still stored.
     pub fn template(&self, name: &WorkloadName, revision: u64) -> Option<&Arc<Template>> {
         self.tables.templates.get(name)?.get(&revision)
     }
 
-    /// All tasks.
     pub fn tasks(&self) -> &BTreeMap<TaskId, Task> {
         &self.tables.tasks
     }
 
-    /// One task.
     pub fn task(&self, id: &TaskId) -> Option<&Task> {
         self.tables.tasks.get(id)
     }
 
-    /// A workload's tasks, by slot.
+    /// Returns a workload's tasks, ordered by slot.
     pub fn tasks_of(&self, name: &WorkloadName) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
         let from = TaskId { workload: name.clone(), slot: 0 };
         let to = TaskId { workload: name.clone(), slot: u32::MAX };
         self.tables.tasks.range(from..=to).map(|(_, task)| task)
     }
 
-    /// The tasks that a node owns, ended ones included.
+    /// Returns the tasks that a node owns, including exited ones.
     pub fn tasks_on(&self, node: &NodeName) -> impl Iterator<Item = &Task> + use<'_> {
         let ids = self.usage.of_node(node).tasks.iter();
         ids.filter_map(|id| self.tables.tasks.get(id))
     }
 
-    /// The tasks that are to be restored from a checkpoint, each with the checkpoint's name.
+    /// Returns the tasks that will be restored from a checkpoint, each with the checkpoint's name.
     pub(crate) fn restoring(&self) -> impl Iterator<Item = (&Task, &CheckpointName)> {
         let tasks = self.restoring.iter().filter_map(|id| self.task(id));
         tasks.filter_map(|task| Some((task, task.restore.as_ref()?)))
     }
 
-    /// Whether a migration may still change the task's owner.
+    /// Whether an undecided migration may still change the task's owner node.
     pub fn is_fenced(&self, task: &Task) -> bool {
         task.migration.and_then(|id| self.migration(id)).is_some_and(Migration::is_undecided)
     }
 
-    /// Whether no node may run the task, so that it can be given to one: it
-    /// was never placed, or its owner said that nothing is left of it, or its
-    /// owner is lost and ran it under a lease that has run out. A fenced task
-    /// is never vacant: its target may be about to own it.
+    /// Whether no node may run the task, so that it can be placed. That is the case if the task was never
+    /// placed, its owner reported it stopped, or its owner is lost and its lease has expired. A fenced task
+    /// is never vacant, because its migration target may be about to own it.
     pub fn is_vacant(&self, task: &Task) -> bool {
         let Some(owner) = &task.node else { return true };
         let ended = task.observed.phase == TaskPhase::Stopped;
@@ -256,147 +250,139 @@ impl State {
         (ended || (lost && leased)) && !self.is_fenced(task)
     }
 
-    /// Whether a task has ended for good: its container isn't started again, also if its node is lost.
+    /// Whether a task has exited permanently. Its container won't be restarted, even if its node is lost.
     pub fn has_ended(&self, task: &Task) -> bool {
         task.observed.phase == TaskPhase::Exited && task.restore.is_none()
     }
 
-    /// Whether nothing more runs in a task's slot at this revision.
+    /// Whether a task has exited permanently at its workload's current revision.
     pub fn is_done(&self, task: &Task) -> bool {
         let current = self.workload(&task.id.workload).is_some_and(|w| w.revision == task.revision);
         current && self.has_ended(task)
     }
 
-    /// Whether a task belongs to its node: its workload is a daemon.
+    /// Whether a task belongs to a daemon workload and is therefore pinned to its node.
     pub fn is_seated(&self, task: &Task) -> bool {
         self.workload(&task.id.workload).is_some_and(|workload| workload.spec.kind == WorkloadKind::Daemon)
     }
 
-    /// Whether a workload wants a task in this slot.
+    /// Whether a slot is one of its workload's desired slots.
     pub(crate) fn is_wanted(&self, slot: &TaskId) -> bool {
         self.workload(&slot.workload).is_some_and(|workload| workload.wants(slot.slot))
     }
 
-    /// Whether a task waits for a node: its workload wants it, and nobody may run it.
+    /// Whether a task is pending: its slot is desired, but no node may run it yet.
     pub fn is_waiting(&self, task: &Task) -> bool {
         self.is_wanted(&task.id) && self.is_vacant(task) && !self.is_done(task)
     }
 
-    /// Whether a node was deleted and can be forgotten: nothing that may come of what it did is still open.
+    /// Whether a deleted node's record can be removed: the node is lost and no migration still depends on it.
     pub(crate) fn has_left(&self, node: &Node) -> bool {
         let open = |m: &Migration| match m.is_undecided() {
             true => m.source == node.name || m.target == node.name,
-            // The target is about to say that the memory is lost.
+            // The post-copy target has yet to report that the remaining memory is lost.
             false => m.source == node.name && m.lends(),
         };
         node.deleting && node.liveness == Liveness::Lost && !self.migrations().values().any(open)
     }
 
-    /// What was said and promised along with the right to run a task.
+    /// Returns each task's fencing epoch and node loss policy.
     pub fn grants(&self) -> &Grants {
         &self.tables.grants
     }
 
-    /// All nodes.
     pub fn nodes(&self) -> &BTreeMap<NodeName, Node> {
         &self.tables.nodes
     }
 
-    /// One node.
     pub fn node(&self, name: &NodeName) -> Option<&Node> {
         self.tables.nodes.get(name)
     }
 
-    /// The number of a node's last session.
+    /// Returns the ID of a node's latest session.
     pub fn session(&self, name: &NodeName) -> Option<u64> {
         self.tables.sessions.get(name).copied()
     }
 
-    /// What is taken of a node: by the tasks it owns and by migrations that
-    /// may come to it.
+    /// Returns the resources reserved on a node by its tasks and by incoming migrations.
     pub fn used(&self, node: &NodeName) -> Amounts {
         self.usage.of_node(node).taken.amounts
     }
 
-    /// What a task takes.
+    /// Returns the resources that a task requests.
     pub fn needs(&self, task: &TaskId) -> Amounts {
         usage::needs_of(&self.tables, task)
     }
 
-    /// What a task reserves of its node.
+    /// Returns the resources that a task reserves on its node.
     pub(crate) fn claim<'a>(&'a self, task: &'a Task) -> Claim<'a> {
         Claim::of(&self.tables, task)
     }
 
-    /// What is taken of a node, and by which tasks.
+    /// Returns a node's reservations and the tasks that hold them.
     pub fn usage(&self, node: &NodeName) -> &NodeUse {
         self.usage.of_node(node)
     }
 
-    /// What is free on a node.
+    /// Returns a node's unreserved resources.
     pub fn free(&self, node: &Node) -> Amounts {
         node.about.room().minus(self.used(&node.name))
     }
 
-    /// All migrations that are under way, and the last that ended.
+    /// Returns all in-progress migrations and the most recently finished ones.
     pub fn migrations(&self) -> &BTreeMap<MigrationId, Migration> {
         self.tables.migrations.records()
     }
 
-    /// One migration.
     pub fn migration(&self, id: MigrationId) -> Option<&Migration> {
         self.tables.migrations.records().get(&id)
     }
 
-    /// The members of a group, in the order of their numbers.
+    /// Returns the migrations of a migration group, ordered by ID.
     pub fn group(&self, group: GroupId) -> impl Iterator<Item = &Migration> {
         self.migrations().values().filter(move |migration| migration.group == Some(group))
     }
 
-    /// Whether a migration's source has nothing left of the task, though its
-    /// target has not resumed it yet.
+    /// Whether a migration's source has already cleaned up, although the target hasn't resumed the task yet.
     pub fn is_cleaned(&self, id: MigrationId) -> bool {
         self.tables.migrations.is_cleaned(id)
     }
 
-    /// The images the cluster has, by reference.
+    /// Returns the cluster's images, keyed by reference.
     pub fn images(&self) -> &BTreeMap<String, Image> {
         &self.tables.images
     }
 
-    /// All checkpoints, those included that were deleted while others build
-    /// on them.
+    /// Returns all checkpoints, including deleted ones that are still the base of others.
     pub fn checkpoints(&self) -> &BTreeMap<CheckpointName, Checkpoint> {
         &self.tables.checkpoints
     }
 
-    /// One checkpoint.
     pub fn checkpoint(&self, name: &CheckpointName) -> Option<&Checkpoint> {
         self.tables.checkpoints.get(name)
     }
 
-    /// All volumes, and what nodes still have to remove of them.
+    /// Returns all volumes, and the volume data that nodes have yet to remove.
     pub fn volumes(&self) -> &Volumes {
         &self.tables.volumes
     }
 
-    /// One volume.
     pub fn volume(&self, id: &VolumeId) -> Option<&Volume> {
         self.tables.volumes.records().get(id)
     }
 
-    /// The volumes that go wherever a task goes: all of its slot, if its template has any.
+    /// Returns the volumes that migrate with a task: all volumes of its slot, if its template declares any.
     pub(crate) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         self.tables.carried_volumes(id)
     }
 
-    /// Whether a node is in the cluster and isn't lost.
+    /// Whether a node exists and isn't lost.
     pub(crate) fn is_ready(&self, node: &NodeName) -> bool {
         self.node(node).is_some_and(|node| node.liveness == Liveness::Ready)
     }
 
-    /// The task that uses a volume: that of its slot, as long as some node may run it or its workload wants it. A task that waits
-    /// for a node counts on its data, too.
+    /// Returns the task that uses a volume: the task in the volume's slot, as long as the slot is desired or
+    /// a node may run the task. A pending task counts too, because it relies on the data.
     pub fn user_of_volume<'v>(&self, volume: &'v Volume) -> Option<&'v TaskId> {
         let slot = &volume.id.task;
         let wanted = self.is_wanted(slot);
@@ -404,32 +390,32 @@ impl State {
         Some(slot).filter(|_| !volume.id.is_left_behind() && (wanted || runs()))
     }
 
-    /// The nodes that are to have a checkpoint for its own sake.
+    /// Returns the nodes designated to store a checkpoint for redundancy, whether or not their tasks need it.
     pub(crate) fn share(&self, checkpoint: &CheckpointName) -> &[NodeName] {
         self.shares.of_checkpoint(checkpoint)
     }
 
-    /// The nodes that are to have an image for its own sake.
+    /// Returns the nodes designated to store an image for redundancy, whether or not their tasks need it.
     pub(crate) fn keepers(&self, image: &Image) -> &[NodeName] {
         self.shares.of_image(&image.reference)
     }
 
-    /// The workloads that may need something: all others have what they want.
+    /// Returns the workloads that may need reconciliation. All others are in their desired state.
     pub(crate) fn unsettled(&self) -> impl Iterator<Item = &Workload> {
         self.progress.unsettled().iter().filter_map(|name| self.workload(name))
     }
 
-    /// The tasks that nobody may run and that are wanted: those that wait for a node.
+    /// Returns all pending tasks: those that are desired but that no node may run yet.
     pub fn waiting(&self) -> impl Iterator<Item = &Task> {
         self.unsettled().flat_map(|workload| self.waiting_of(workload))
     }
 
-    /// The tasks of a workload that wait for a node.
+    /// Returns a workload's pending tasks.
     pub(crate) fn waiting_of<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Task> {
         self.wanted_of(workload).filter(|task| self.is_vacant(task) && !self.is_done(task))
     }
 
-    /// The tasks that a workload has and wants. Those that are surplus are left out.
+    /// Returns a workload's tasks in desired slots, excluding surplus tasks.
     pub(crate) fn wanted_of<'a>(
         &'a self,
         workload: &'a Workload,
@@ -437,7 +423,7 @@ impl State {
         self.tasks_of(&workload.name).filter(|task| workload.wants(task.id.slot))
     }
 
-    /// What happened lately.
+    /// Returns the cluster's recent events.
     pub fn events(&self) -> &Events {
         &self.tables.events
     }

@@ -1,4 +1,4 @@
-//! Small clusters for tests.
+//! Builders for small test clusters.
 
 use crate::apply::apply;
 use crate::command::{Command, Op};
@@ -10,7 +10,7 @@ use dray_model::resources::Amounts;
 use dray_model::spec::Labels;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// What the agent of `node-<n>` says.
+/// Returns the node info that the agent of `node-<n>` registers with.
 pub(crate) fn about(number: u8, memory_mib: u64) -> About {
     About {
         boot_id: "boot-1".into(),
@@ -27,13 +27,14 @@ pub(crate) fn about(number: u8, memory_mib: u64) -> About {
     }
 }
 
-/// Applies the next entry.
+/// Applies an operation as the next log entry.
 pub(crate) fn run(state: &mut State, op: Op) -> Result<Reply, Refusal> {
     let (index, now_ms) = (state.applied() + 1, state.clock_ms() + 1);
     apply(state, index, &Command::new(now_ms, op)).result
 }
 
-/// A cluster of nodes `node-1` to `node-<n>` with 1 GiB each, all of which are in its council.
+/// Creates a cluster of nodes `node-1` to `node-<n>` with 1 GiB of memory each. All of them are witness
+/// nodes.
 pub(crate) fn cluster(nodes: u8) -> State {
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
     (1..=nodes).for_each(|number| join(&mut state, number));
@@ -44,7 +45,7 @@ pub(crate) fn cluster(nodes: u8) -> State {
     state
 }
 
-/// `node-<n>` joins, with 1 GiB.
+/// Registers `node-<n>` with 1 GiB of memory.
 pub(crate) fn join(state: &mut State, number: u8) {
     let (name, about) = (format!("node-{number}").parse().unwrap(), Box::new(about(number, 1024)));
     run(state, Op::RegisterNode { name, about }).unwrap();

@@ -1,15 +1,15 @@
-//! This crate can't do I/O: whatever it depends on is listed here.
+//! Checks that this crate can't do I/O, by allowing only the dependencies listed here.
 
-/// Each with the reason why it may be here.
+/// Allowed dependencies, each with the reason why it is needed.
 const ALLOWED: [&str; 8] = [
-    "dray-model", // the words
-    "serde",      // commands and state become bytes
-    "serde_json", // which bytes
+    "dray-model", // shared data types
+    "serde",      // serialization of commands and state
+    "serde_json", // the serialization format
     "thiserror",  // errors
     "raft",       // the algorithm, without transport or storage
-    "prost-raft", // raft's messages become bytes
-    "slog",       // raft's logger is an argument
-    "humantime",  // durations, as people write them
+    "prost-raft", // serialization of Raft messages
+    "slog",       // the raft crate takes a logger argument
+    "humantime",  // human-readable durations
 ];
 
 #[test]
@@ -20,7 +20,7 @@ fn nothing_that_does_io_is_a_dependency() {
     let lines = section.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let names = lines.map(|line| line.split(['.', ' ', '=']).next().unwrap());
     for name in names {
-        assert!(ALLOWED.contains(&name), "{name} is not on the list");
+        assert!(ALLOWED.contains(&name), "{name} is not an allowed dependency");
     }
 }
 

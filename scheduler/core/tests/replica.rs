@@ -1,4 +1,4 @@
-//! Three voters in one thread, with a network that can be cut.
+//! Raft tests with three voters in one thread, on a simulated network that can be partitioned.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -10,7 +10,7 @@ use scheduler_core::{Command, Level, Op, Replica, Reply, codec};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// What a host has on its disk.
+/// The simulated disk of one voter.
 #[derive(Default, Clone)]
 struct Disk {
     snapshot: Option<Arc<Vec<u8>>>,
@@ -118,7 +118,7 @@ impl Trio {
         self.replicas.get_mut(&id).unwrap()
     }
 
-    /// Performs all effects and delivers all messages until nothing is left.
+    /// Performs all effects and delivers all messages until the cluster is idle.
     fn settle(&mut self) -> Result<(), Fatal> {
         let mut wire = VecDeque::new();
         loop {
@@ -163,7 +163,7 @@ impl Trio {
         }
     }
 
-    /// Ticks until a voter that isn't cut off leads.
+    /// Ticks until a voter that isn't partitioned becomes leader, and returns its ID.
     fn leader(&mut self) -> u64 {
         for _ in 0..200 {
             self.tick(1);
@@ -173,10 +173,10 @@ impl Trio {
                 return id;
             }
         }
-        panic!("nobody was elected");
+        panic!("no leader was elected");
     }
 
-    /// Ticks until a voter has to stop.
+    /// Ticks until a voter hits a fatal error, and returns the error.
     fn fatal(&mut self) -> Fatal {
         let mut tick = || {
             self.replicas.values_mut().for_each(Replica::tick);
@@ -264,7 +264,7 @@ fn a_follower_that_is_far_behind_gets_a_snapshot() {
         trio.at(leader).propose(&register(number)).unwrap();
         trio.settle().unwrap();
     }
-    assert!(trio.disks[&leader].entries.len() < 40, "the log is kept short");
+    assert!(trio.disks[&leader].entries.len() < 40, "the log should be compacted");
     trio.cut.clear();
     trio.tick(30);
     assert_eq!(trio.restored, 1);
@@ -336,8 +336,8 @@ fn states_are_compared_long_before_the_next_snapshot_is_due() {
     let follower = trio.leader() % 3 + 1;
     let idle = trio.at(follower).state().applied();
     trio.tick(300);
-    assert_eq!(trio.at(follower).state().applied(), idle, "an idle cluster compares nothing");
-    // A snapshot that says something else, as after a defect or a damaged memory.
+    assert_eq!(trio.at(follower).state().applied(), idle, "an idle cluster should append no comparison entries");
+    // Corrupt the snapshot, as a bug or faulty memory would.
     let mut snapshot = trio.disks[&follower].snapshot.as_deref().unwrap().clone();
     let at = snapshot.windows(16).position(|text| text == br#""cordoned":false"#).unwrap();
     snapshot[at..at + 16].copy_from_slice(br#""cordoned":true "#);
@@ -359,7 +359,8 @@ fn a_wiped_voter_cannot_take_part_in_the_same_founding_again() {
     assert!(trio.replicas.values().all(|replica| !replica.leads()));
 }
 
-/// Both histories have the same terms. With 1 entry the restored one is the shorter, with 10 the longer, and with 40 it has a snapshot.
+/// Both log histories have the same Raft terms. With 1 new entry the restored log is shorter, with 10 it is
+/// longer, and with 40 it has a snapshot.
 #[test]
 fn a_voter_that_has_lost_nothing_does_not_follow_restored_ones() {
     for written_since in [1, 10, 40] {

@@ -1,4 +1,4 @@
-//! Which agent has to be asked about a task, and how its answers are passed on.
+//! Finds the agent that runs a task, and relays that agent's responses.
 
 use super::Api;
 use super::error::{of_refusal, relayed};
@@ -13,14 +13,14 @@ use std::net::SocketAddr;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-/// The connection to the agent that has a task.
+/// A connection to the agent that runs a task.
 pub(super) struct Line {
     pub(super) node: NodeName,
     channel: Channel,
 }
 
 impl Api {
-    /// The line to a task that the user is about to enter. An event says who enters it, and how.
+    /// Connects to a task's agent for user access (exec, attach, copy, ...), and records an audit event.
     pub(super) async fn enter(&self, task: &str, reason: &str, message: String) -> Result<Line, Status> {
         let line = self.line_to(task).await?;
         let task: TaskId = super::error::parsed(task, "task")?;
@@ -43,12 +43,12 @@ impl Line {
         ContainersClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// The agent's answer, with the node's name in an error.
+    /// Unwraps the agent's response, prefixing any error with the node name.
     pub(super) fn answer<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, Status> {
         answer.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
     }
 
-    /// The agent's stream of answers as our own.
+    /// Relays the agent's response stream to the API client.
     pub(super) fn relay<T: Send + 'static>(
         &self,
         answer: Result<Response<Streaming<T>>, Status>,
@@ -57,7 +57,7 @@ impl Line {
     }
 }
 
-/// The node that runs a task, and where its agent serves.
+/// Returns the node that runs a task, and the address of that node's agent.
 pub(super) fn owner(state: &State, task: &str) -> Result<(NodeName, SocketAddr), Status> {
     let task = super::error::parsed(task, "task")?;
     let found = state.task(&task).ok_or_else(|| of_refusal(Refusal::UnknownTask { task: task.clone() }))?;

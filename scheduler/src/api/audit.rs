@@ -1,4 +1,5 @@
-//! Records the user of each change. Each request is served by an [`Api`] that knows its user, so no write can forget to name them.
+//! Audit trail. Each request is served by an [`Api`] bound to the calling user, so every write records its
+//! user.
 
 use super::Api;
 use crate::auth::User;
@@ -11,7 +12,7 @@ use tonic::server::NamedService;
 
 const ACCESS_MESSAGE_BYTES_MAX: usize = 512;
 
-/// A service of the API that is made anew for each request.
+/// An API service that is instantiated per request, with the calling user.
 #[derive(Clone)]
 pub(super) struct PerUser<S> {
     pub(super) api: Api,
@@ -27,7 +28,7 @@ impl<B, S: Service<http::Request<B>>> Service<http::Request<B>> for PerUser<S> {
     type Error = S::Error;
     type Future = S::Future;
 
-    /// The servers that tonic generates are always ready.
+    /// Always ready, like the servers that tonic generates.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
@@ -39,7 +40,8 @@ impl<B, S: Service<http::Request<B>>> Service<http::Request<B>> for PerUser<S> {
 }
 
 impl Api {
-    /// Writes an event before the user enters an object or reads its data. If the event can't be written, the user isn't let in.
+    /// Records an audit event before a user accesses a task or reads an object's data. Access is denied if
+    /// the event can't be recorded.
     pub(super) async fn note_access(
         &self,
         object: String,

@@ -1,4 +1,4 @@
-//! The service `Balancer`.
+//! The `Balancer` gRPC service: load balancer settings, rebalancing and task usage.
 
 use super::error::{of_refusal, parsed};
 use super::migrations::{ids_of, render_blocked};
@@ -52,7 +52,7 @@ impl Balancer for Api {
     ) -> Result<Response<wire::RebalanceResponse>, Status> {
         let wire::RebalanceRequest { moves_max, request_id, validate_only } = request.into_inner();
         if !(1..=MIGRATIONS_MAX).contains(&moves_max) {
-            return Err(Invalid::field("movesMax", format!("use 1 to {MIGRATIONS_MAX}")).into());
+            return Err(Invalid::field("movesMax", format!("must be between 1 and {MIGRATIONS_MAX}")).into());
         }
         let trigger = Trigger::User(moves_max);
         self.cluster.settle().await?;
@@ -95,7 +95,7 @@ impl Balancer for Api {
         &self,
         request: Request<wire::ExplainRequest>,
     ) -> Result<Response<wire::ExplainResponse>, Status> {
-        let subject = request.into_inner().subject.ok_or_else(|| Invalid::field("subject", "is missing"))?;
+        let subject = request.into_inner().subject.ok_or_else(|| Invalid::field("subject", "is required"))?;
         let loads = usage::loads(&self.cluster).await;
         let explain = |state: &State| {
             let now_ms = self.cluster.handle().now_ms(state);
@@ -121,7 +121,8 @@ impl Balancer for Api {
     }
 }
 
-/// Everything but the migrations, which have no names yet.
+/// Renders a balance plan. Leaves `migrations` empty, because migrations get their names only when they are
+/// created.
 fn render_plan(state: &State, loads: &Loads, plan: &BalancePlan) -> wire::RebalanceResponse {
     let shares = |load: &NodeLoad| wire::LoadShares {
         cpu_permille: millis(load.cpu_share()),

@@ -1,4 +1,5 @@
-//! The service `Checkpoints`. Files go through to and from one node, piece by piece: whoever is slower sets the pace.
+//! The `Checkpoints` gRPC service. Checkpoint files are streamed to and from one node in chunks, with
+//! backpressure.
 
 use super::error::{missing, of_refusal, parsed, relayed};
 use super::images::receiver;
@@ -24,7 +25,7 @@ use wire::checkpoints_server::Checkpoints;
 use wire::import_checkpoint_request::Message;
 use wire::watch_response::Object;
 
-/// The largest file that is taken in.
+/// Maximum size of an imported checkpoint file.
 const FILE_MAX: u64 = 1 << 40;
 
 #[tonic::async_trait]
@@ -83,10 +84,10 @@ impl Checkpoints for Api {
         let request = request.into_inner();
         let name: CheckpointName = parsed(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // It can't be read afterwards.
+        // Read the checkpoint first: it can't be read after the deletion.
         let before = self.read(|state| checkpoint_named(state, &name)).await?;
         self.write(Op::DeleteCheckpoint { name: name.clone() }, options, |_, _| ()).await?;
-        // Asked again, it is gone already.
+        // On a retried request, the checkpoint is already deleted.
         let gone = || wire::Checkpoint { name: name.into(), ..Default::default() };
         Ok(Response::new(before.unwrap_or_else(gone)))
     }
@@ -136,14 +137,14 @@ impl Checkpoints for Api {
 }
 
 impl Api {
-    /// Tells the cluster that a node has the checkpoint that a user imported.
+    /// Records in the Raft log that `node` holds a checkpoint that a user imported.
     async fn announce_checkpoint(
         &self,
         node: NodeName,
         name: CheckpointName,
         imported: wire::ImportCheckpointResponse,
     ) -> Result<wire::Checkpoint, Status> {
-        let incomplete = |field: &str| Status::from(Invalid::field(field, format!("{node} left it out")));
+        let incomplete = |field: &str| Status::from(Invalid::field(field, format!("is missing in the response from {node}")));
         let subject: Subject = imported.subject.ok_or_else(|| incomplete("subject"))?.try_into()?;
         let op = Op::ImportCheckpoint {
             name,
@@ -158,7 +159,7 @@ impl Api {
     }
 }
 
-/// Watches of checkpoints.
+/// The watch source for checkpoints.
 struct WatchedCheckpoints;
 
 impl Watched for WatchedCheckpoints {
@@ -187,7 +188,7 @@ impl Watched for WatchedCheckpoints {
     }
 }
 
-/// A name that may be left out.
+/// Parses an optional field. An empty string means `None`.
 fn given<T>(text: &str, field: &str) -> Result<Option<T>, Status>
 where
     T: std::str::FromStr,
@@ -196,26 +197,26 @@ where
     if text.is_empty() { Ok(None) } else { parsed(text, field).map(Some) }
 }
 
-/// The checkpoint that a request made.
+/// Returns the checkpoint that a write created.
 fn created(state: &State, reply: Reply) -> Option<wire::Checkpoint> {
     let Reply::Checkpoint { name } = reply else { return None };
     checkpoint_named(state, &name)
 }
 
-/// The task that goes back to a checkpoint.
+/// Returns the task that is being restored from a checkpoint.
 fn restored(state: &State, reply: Reply) -> Option<wire::Task> {
     let Reply::Task { task } = reply else { return None };
     state.task(&task).map(|task| render_task(state, task, &mut Reasons::new(state)))
 }
 
-/// Who sends a checkpoint: a node that is there and has all that it builds on; if there is none, one that has its file
-/// and can fetch the rest.
+/// Chooses the node to export a checkpoint from. Prefers a ready node with the whole checkpoint chain, then
+/// one that has the checkpoint's file and can fetch the rest.
 fn sender(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr, String), Refusal> {
     let checkpoint = restorable(state, name)?;
     let ready = checkpoint.holders.iter().filter_map(|name| state.node(name));
     let ready = ready.filter(|node| node.liveness == Liveness::Ready);
     let lacks = |node: &NodeName| chain(state, checkpoint).filter(|one| !one.holders.contains(node)).count();
-    let nobody = || Refusal::NobodyHas { name: name.clone(), nodes: "it was lost just now".into() };
+    let nobody = || Refusal::NobodyHas { name: name.clone(), nodes: "the last node with the file just became unavailable".into() };
     let node = ready.min_by_key(|node| lacks(&node.name)).ok_or_else(nobody)?;
     Ok((node.name.clone(), node.about.peer_address, digest(checkpoint)))
 }
@@ -224,17 +225,17 @@ fn digest(checkpoint: &Checkpoint) -> String {
     checkpoint.file.as_ref().map(|file| file.digest.clone()).unwrap_or_default()
 }
 
-/// Who takes in a file of a new name.
+/// Chooses the node that receives an imported checkpoint. Fails if the name already exists.
 fn place_for(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr), Status> {
     if state.checkpoint(name).is_some() {
         return Err(of_refusal(Refusal::CheckpointExists { name: name.clone() }));
     }
     receiver(state).ok_or_else(|| {
-        with_reason(Code::Unavailable, "NoNode", "no node is ready to take the checkpoint; start an agent")
+        with_reason(Code::Unavailable, "NoNode", "no node is ready to import the checkpoint; start a node agent")
     })
 }
 
-/// Counts what has come; more than is sane isn't passed on.
+/// Returns a stream check that rejects an import larger than `FILE_MAX`.
 fn sized() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Status> + Send {
     let mut total = 0_u64;
     move |message| {
@@ -242,13 +243,13 @@ fn sized() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Status> +
             total = total.saturating_add(chunk.len() as u64);
         }
         if total > FILE_MAX {
-            return Err(Invalid::field("chunk", format!("more than {FILE_MAX} bytes")).into());
+            return Err(Invalid::field("chunk", format!("checkpoint file exceeds {FILE_MAX} bytes")).into());
         }
         Ok(())
     }
 }
 
-/// A checkpoint by name; one that was deleted is none.
+/// Looks up a checkpoint by name, ignoring checkpoints marked as deleted.
 pub(super) fn checkpoint_named(state: &State, name: &CheckpointName) -> Option<wire::Checkpoint> {
     let shown = state.checkpoint(name).filter(|checkpoint| !checkpoint.deleted);
     shown.map(|checkpoint| checkpoint.clone().into())

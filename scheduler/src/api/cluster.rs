@@ -1,4 +1,4 @@
-//! The service `Cluster`.
+//! The `Cluster` gRPC service: status, bootstrap, resume and events.
 
 use super::stream::Boxed;
 use super::watch::Watched;
@@ -17,7 +17,7 @@ use wire::watch_response::Object;
 impl Cluster for Api {
     type WatchEventsStream = Boxed<wire::WatchResponse>;
 
-    /// Answers without a leader, too: that is when people ask.
+    /// Returns the cluster status. Works without a leader, which is when users need the status most.
     async fn status(
         &self,
         _: Request<wire::StatusRequest>,
@@ -75,7 +75,7 @@ impl Cluster for Api {
     }
 }
 
-/// Watches of events, each named by its position in all events that there ever were.
+/// The watch source for events. An event's ID is its sequence number among all events ever recorded.
 struct WatchedEvents;
 
 impl Watched for WatchedEvents {

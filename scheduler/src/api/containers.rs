@@ -1,4 +1,4 @@
-//! The service `Containers`. Every call is passed on to the agent of the task's node.
+//! The `Containers` gRPC service. Every call is forwarded to the agent on the task's node.
 
 use super::Api;
 use super::error::missing;
@@ -12,9 +12,9 @@ use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 use wire::containers_server::Containers;
 
-/// How long a node may take to tell what its containers use.
+/// Timeout for fetching container statistics from one node.
 const STATS_TIMEOUT: Duration = Duration::from_secs(4);
-/// How many nodes are asked for that at the same time.
+/// Maximum number of nodes queried for container statistics concurrently.
 const STATS_NODES_MAX: usize = 256;
 
 #[tonic::async_trait]
@@ -33,7 +33,7 @@ impl Containers for Api {
         let Some(wire::attach_request::Message::Start(start)) = &first.message else {
             return Err(missing("start"));
         };
-        let line = self.enter(&start.task, "Attach", "to its input and output".into()).await?;
+        let line = self.enter(&start.task, "Attach", "to stdin and stdout".into()).await?;
         line.relay(line.containers().attach(joined(first, input)).await)
     }
 
@@ -97,12 +97,12 @@ impl Containers for Api {
 }
 
 impl Api {
-    /// Asks the node that has these tasks.
+    /// Fetches statistics for the named tasks, which must all run on one node.
     async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
         let line = self.line_to(names.first().ok_or_else(|| missing("names"))?).await?;
         let answer =
             tokio::time::timeout(STATS_TIMEOUT, line.containers().stats(wire::StatsRequest { names })).await;
-        line.answer(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))))
+        line.answer(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out fetching container statistics"))))
     }
 }
 
@@ -110,7 +110,7 @@ fn task_of(container: Option<&wire::ContainerRef>) -> Result<&str, Status> {
     Ok(&container.ok_or_else(|| missing("container"))?.task)
 }
 
-/// The running tasks that the names of tasks and workloads stand for: one list for each node.
+/// Resolves task and workload names to running tasks, grouped by node. No names means all running tasks.
 fn running_by_node(state: &State, names: &[String]) -> Result<Vec<Vec<String>>, Status> {
     let is_named =
         |task: &Task, name: &String| task.id.workload.as_str() == name || task.id.to_string() == *name;
@@ -119,7 +119,7 @@ fn running_by_node(state: &State, names: &[String]) -> Result<Vec<Vec<String>>, 
             || name.parse().is_ok_and(|id| state.task(&id).is_some())
     };
     if let Some(unknown) = names.iter().find(|name| !exists(name)) {
-        return Err(Status::not_found(format!("there is no workload and no task {unknown}")));
+        return Err(Status::not_found(format!("workload or task {unknown} not found")));
     }
     let mut by_node = BTreeMap::<_, Vec<String>>::new();
     for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {

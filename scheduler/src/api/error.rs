@@ -1,4 +1,4 @@
-//! The one place that chooses codes on the wire.
+//! Maps errors to gRPC status codes.
 
 use crate::cluster::{ProposeError, ReadError};
 use dray_proto::convert::Invalid;
@@ -7,8 +7,8 @@ use scheduler_core::Refusal;
 use scheduler_core::refusal::Kind;
 use tonic::{Code, Status};
 
-/// A refusal as an answer: its kind decides the code, its name is the reason,
-/// and fields that are wrong are named in the details.
+/// Converts a `Refusal` to a gRPC status. The kind selects the code, the variant name becomes the reason, and
+/// invalid fields go into the details.
 pub fn of_refusal(refusal: Refusal) -> Status {
     if let Refusal::Invalid { violations } = refusal {
         return Status::from(Invalid { violations });
@@ -23,7 +23,7 @@ pub fn of_refusal(refusal: Refusal) -> Status {
     with_reason(code, &reason(&refusal), refusal.to_string())
 }
 
-/// The name of the variant: one CamelCase word.
+/// Returns the `Refusal`'s variant name in CamelCase.
 fn reason(refusal: &Refusal) -> String {
     format!("{refusal:?}").chars().take_while(|c| c.is_alphanumeric()).collect()
 }
@@ -53,10 +53,10 @@ impl From<ReadError> for Status {
     }
 }
 
-/// A name in a request that can't be one of ours.
+/// Parses a request field, such as an object name.
 ///
 /// # Errors
-/// Names the field.
+/// Returns `InvalidArgument` naming the field.
 pub fn parsed<T>(text: &str, field: &str) -> Result<T, Status>
 where
     T: std::str::FromStr,
@@ -65,12 +65,12 @@ where
     text.parse().map_err(|e: T::Err| Invalid::field(field, e.to_string()).into())
 }
 
-/// What the stream of a request must begin with.
+/// Returns the error for a request stream that doesn't start with `field`.
 pub fn missing(field: &str) -> Status {
-    Invalid::field(field, "must come first").into()
+    Invalid::field(field, "is required in the first message").into()
 }
 
-/// The message of a status that another process sent, as our own answer.
+/// Relays a gRPC status from another process, prefixing the message with `from`.
 pub fn relayed(status: &Status, from: &str) -> Status {
     let message = format!("{from}: {}", of_agent(status));
     Status::with_details(status.code(), message, bytes::Bytes::copy_from_slice(status.details()))

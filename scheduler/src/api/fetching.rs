@@ -1,5 +1,5 @@
-//! Says of a task that it waits for its image. The state says that its node lacks the image; how much has arrived is asked
-//! of the node when a user looks, and is never written to the log.
+//! Image download progress of tasks. The cluster state only shows that a node lacks an image. Progress is
+//! fetched from the node on demand and never written to the Raft log.
 
 use super::Api;
 use dray_model::image::Image;
@@ -8,12 +8,12 @@ use dray_proto::v1 as wire;
 use scheduler_core::State;
 use std::time::Duration;
 
-/// For how many tasks of one list the nodes are asked.
+/// Maximum number of tasks per list request whose image progress is fetched.
 const TASKS_ASKED: usize = 64;
-/// How long a node may delay a list of tasks.
+/// Timeout for fetching image progress from a node. Bounds the delay added to a task list.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first image that a task needs and its node doesn't have yet.
+/// Returns the first image that a preparing task needs and the task's node doesn't have yet.
 pub(super) fn awaited<'s>(state: &'s State, task: &Task) -> Option<&'s Image> {
     let node = task.node.as_ref().filter(|_| task.observed.phase == TaskPhase::Preparing)?;
     let containers = &state.template(&task.id.workload, task.revision)?.containers;
@@ -24,7 +24,7 @@ pub(super) fn awaited<'s>(state: &'s State, task: &Task) -> Option<&'s Image> {
 }
 
 impl Api {
-    /// Fills in how much has arrived of the images that tasks wait for.
+    /// Fills in the download progress for tasks that are waiting for an image.
     pub(super) async fn add_image_progress(&self, tasks: &mut [wire::Task]) {
         let waiting = tasks.iter_mut().filter(|task| task.image_progress.is_some()).take(TASKS_ASKED);
         let asks: Vec<_> = waiting.map(|task| self.ask_progress(task)).collect();

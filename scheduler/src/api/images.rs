@@ -1,5 +1,5 @@
-//! The service `Images`. An archive goes through to one node; the cluster
-//! learns of the image from the proposal that follows.
+//! The `Images` gRPC service. An imported archive is streamed to one node, and the image is then recorded in
+//! the Raft log.
 
 use super::error::{missing, of_refusal, relayed};
 use super::{Api, WriteOptions, stream};
@@ -20,13 +20,13 @@ use wire::images_server::Images;
 use wire::import_image_request::Message::Start;
 use wire::node_images_client::NodeImagesClient;
 
-/// How many names one archive may give.
+/// Maximum number of image names in one imported archive.
 const IMPORTED_NAMES_MAX: usize = 1000;
 
-/// How many nodes try to reach a registry before it counts as unreachable.
+/// Maximum number of nodes that try a registry before the registry is considered unreachable.
 const NODES_TRIED_MAX: usize = 5;
 
-/// A node, and a client for its images.
+/// A node's name and its `NodeImages` client.
 pub(super) type ImageAgent = (NodeName, NodeImagesClient<Channel>);
 
 #[tonic::async_trait]
@@ -42,7 +42,7 @@ impl Images for Api {
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
         let receiver = self.read(receiver).await?;
         let (node, address) = receiver.ok_or_else(|| {
-            with_reason(Code::Unavailable, "NoNode", "no node is ready to take the image; start an agent")
+            with_reason(Code::Unavailable, "NoNode", "no node is ready to import the image; start a node agent")
         })?;
         let (messages, broken) = stream::until_broken(first, archive, |_| Ok(()));
         let answer = self.agents.of(&node, address)?.import_image(messages).await;
@@ -52,7 +52,7 @@ impl Images for Api {
         let answer = answer.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         self.read(|state| check_names(state, &start, &answer.images))
             .await?
-            .map_err(|problem| Status::failed_precondition(format!("{node} has answered with {problem}")))?;
+            .map_err(|problem| Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}")))?;
         let mut images = Vec::new();
         for image in answer.images {
             images.push(self.announce(node.clone(), image).await?);
@@ -103,23 +103,23 @@ impl Images for Api {
         let request = request.into_inner();
         let reference = normalised(&request.reference);
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // It can't be read afterwards.
+        // Read the image first: it can't be read after the deletion.
         let before = self.read(|state| state.images().get(&reference).cloned()).await?;
         self.write(Op::DeleteImage { reference: reference.clone() }, options, |_, _| ()).await?;
-        // Asked again, it is gone already.
+        // On a retried request, the image is already deleted.
         let gone = || wire::Image { reference, ..Default::default() };
         Ok(Response::new(before.map_or_else(gone, Into::into)))
     }
 }
 
 impl Api {
-    /// An image, and a ready node that has it.
+    /// Looks up an image and one ready node that holds the image.
     async fn holder(&self, reference: &str) -> Result<(wire::Image, ImageAgent), Status> {
         let (image, mut agents) = self.holders(reference).await?;
         Ok((image, agents.swap_remove(0)))
     }
 
-    /// An image, and at least one of the ready nodes that have it.
+    /// Looks up an image and the ready nodes that hold the image. Fails if there is no such node.
     pub(super) async fn holders(&self, reference: &str) -> Result<(wire::Image, Vec<ImageAgent>), Status> {
         let reference = normalised(reference);
         let find = |state: &State| {
@@ -131,7 +131,7 @@ impl Api {
                 return Err(with_reason(
                     Code::Unavailable,
                     "NoNode",
-                    format!("no node that has {reference} is ready"),
+                    format!("no ready node has image {reference}"),
                 ));
             }
             Ok((image.clone().into(), agents))
@@ -139,7 +139,7 @@ impl Api {
         self.read(find).await?
     }
 
-    /// Clients for the first few of these nodes.
+    /// Returns image clients for the first `NODES_TRIED_MAX` of `nodes`.
     pub(super) fn image_agents<'a>(
         &self,
         nodes: impl IntoIterator<Item = &'a Node>,
@@ -150,7 +150,8 @@ impl Api {
         nodes.into_iter().take(NODES_TRIED_MAX).map(agent).collect()
     }
 
-    /// Announces an image whose name a user has chosen. A node that answers with another name could replace any image.
+    /// Records an image under the name the user requested. Rejects any other name from the node, which could
+    /// otherwise overwrite arbitrary images.
     pub(super) async fn announce_as(
         &self,
         wanted: &str,
@@ -159,16 +160,16 @@ impl Api {
     ) -> Result<wire::Image, Status> {
         if image.reference != normalised(wanted) {
             return Err(Status::internal(format!(
-                "{node} has answered with {:?} instead of {wanted}",
+                "{node} returned image {:?} instead of {wanted}",
                 image.reference
             )));
         }
         self.announce(node, image).await
     }
 
-    /// Tells the cluster that a node has the image that a user imported.
+    /// Records in the Raft log that `node` holds an image that a user imported.
     pub(super) async fn announce(&self, node: NodeName, image: wire::Image) -> Result<wire::Image, Status> {
-        // An answer is checked as a report is.
+        // Validate the node's response like an image report.
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
         ImageReport::try_from(wire::ImageReport { reference, digest, ..Default::default() })?;
         let op = Op::ImportImage {
@@ -183,7 +184,8 @@ impl Api {
     }
 }
 
-/// Refuses names that the user hasn't asked for: with them, the node that reads an archive could replace any image.
+/// Rejects image names that the user didn't request. Otherwise the node that reads an archive could overwrite
+/// arbitrary images.
 fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image]) -> Result<(), String> {
     if images.len() > IMPORTED_NAMES_MAX {
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
@@ -196,22 +198,22 @@ fn check_names(state: &State, asked: &wire::ImportStart, images: &[wire::Image])
     };
     match images.iter().find(|image| !is_allowed(image)) {
         Some(other) => {
-            Err(format!("the name {:?}, which wasn't asked for; name the image with --name", other.reference))
+            Err(format!("the unexpected image name {:?}; specify the name with --name", other.reference))
         }
         None => Ok(()),
     }
 }
 
-/// An agent's error as our own.
+/// Relays an agent's error, turning `Unimplemented` into advice to upgrade the agent.
 pub(super) fn unable(status: &Status, node: &NodeName) -> Status {
     let old = || {
-        Status::failed_precondition(format!("the agent of {node} is too old for this: upgrade Dray there"))
+        Status::failed_precondition(format!("the agent on {node} does not support this operation; upgrade Dray on that node"))
     };
     if status.code() == Code::Unimplemented { old() } else { relayed(status, node.as_str()) }
 }
 
-/// Has a copy of the state believe in the images that `apply` would pull, because a dry run pulls nothing. Returns a warning for
-/// each of them.
+/// For a dry run, adds the images that `apply` would pull to a copy of the state. Returns one warning per
+/// image.
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some((node, _)) = receiver(state) else { return warnings };
@@ -221,7 +223,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
         let reference = container.image.clone();
         if state.image(&reference).is_none() {
             warnings
-                .push(format!("image {reference} would be pulled; a dry run doesn't ask whether it exists"));
+                .push(format!("image {reference} would be pulled; a dry run does not check that it exists"));
             let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
             let op = Op::ImportImage { node: node.clone(), reference, digest, size_bytes: 0 };
             apply(state, state.applied() + 1, &Command::new(unix_ms(), op));
@@ -230,13 +232,13 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
     warnings
 }
 
-/// The best node to take a new image.
+/// Returns the best node to receive a new image.
 pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
     receivers(state).first().map(|node| (node.name.clone(), node.about.peer_address))
 }
 
-/// The ready nodes, those with the most free memory first. A cordoned node may have a full disk, and comes after
-/// the others. Hollow nodes have no kernel, and come last.
+/// Returns the ready nodes, sorted by free memory, descending. Cordoned nodes may have a full disk and sort
+/// after the others. Hollow nodes sort last.
 pub(super) fn receivers(state: &State) -> Vec<&Node> {
     let mut ready: Vec<&Node> =
         state.nodes().values().filter(|node| node.liveness == Liveness::Ready).collect();

@@ -1,4 +1,4 @@
-//! The service `Migrations`.
+//! The `Migrations` gRPC service.
 
 use super::error::{of_refusal, parsed};
 use super::stream::Boxed;
@@ -98,7 +98,7 @@ impl Migrations for Api {
     }
 }
 
-/// What a user wants to move.
+/// A parsed request to migrate one or more tasks.
 struct Asked {
     tasks: BTreeSet<TaskId>,
     target: Option<NodeName>,
@@ -116,11 +116,12 @@ impl Asked {
     }
 }
 
-/// How often nodes are chosen for tasks that may go anywhere: one may be full or closed before the log hears of it.
+/// Maximum number of attempts to choose target nodes. A chosen node may fill up or become unschedulable
+/// before the request is applied.
 const CHOICES: usize = 3;
 
 impl Api {
-    /// Asks for migrations, with the nodes for tasks that may go anywhere.
+    /// Creates the requested migrations, choosing target nodes if the user gave none.
     async fn begin<T>(
         &self,
         asked: Asked,
@@ -152,7 +153,7 @@ impl Api {
         }
     }
 
-    /// The best nodes for tasks that may go anywhere.
+    /// Chooses the best target node for each task. Returns `None` if the user specified a target.
     async fn choose(&self, asked: &Asked) -> Result<Option<BTreeMap<TaskId, NodeName>>, Status> {
         match asked.target {
             Some(_) => Ok(None),
@@ -172,7 +173,7 @@ impl Api {
     }
 }
 
-/// Watches of migrations. A migration shows how its transfer goes, which isn't replicated.
+/// The watch source for migrations, including transfer progress, which is not replicated through Raft.
 struct WatchedMigrations {
     transfers: Transfers,
     news: watch::Receiver<Board>,
@@ -200,7 +201,7 @@ impl Watched for WatchedMigrations {
     }
 
     async fn stirred(&mut self) {
-        // An error says that there will be no more news.
+        // An error means that the sender is gone and no more progress will arrive.
         if self.news.changed().await.is_err() {
             std::future::pending().await
         }
@@ -216,13 +217,13 @@ impl Watched for WatchedMigrations {
     }
 }
 
-/// The migrations that a request made.
+/// Returns the IDs of the migrations that a write created.
 pub(super) fn ids_of(reply: Reply) -> Vec<MigrationId> {
     let Reply::Migrations { ids } = reply else { return Vec::new() };
     ids
 }
 
-/// A task that stays where it is.
+/// Renders a task that can't be migrated, with the reason.
 pub(super) fn render_blocked(blocked: Blocked) -> wire::Blocked {
     wire::Blocked { task: blocked.task.into(), reason: blocked.reason }
 }

@@ -1,4 +1,4 @@
-//! The service `Nodes`.
+//! The `Nodes` gRPC service.
 
 use super::error::{of_refusal, parsed, relayed};
 use super::migrations::render_blocked;
@@ -82,7 +82,7 @@ impl Nodes for Api {
         if let Some(bad) = add.iter().find(|taint| !is_label_key(taint)) {
             return Err(Invalid::field(
                 "taints",
-                format!("{bad:?} is not a name: write one like `gpu`, without value or effect"),
+                format!("invalid taint {bad:?}: must be a plain name such as `gpu`, without value or effect"),
             )
             .into());
         }
@@ -97,11 +97,11 @@ impl Nodes for Api {
         let wire::DeleteNodeRequest { name, force, request_id, validate_only } = request.into_inner();
         let node: NodeName = parsed(&name, "name")?;
         let options = WriteOptions { request_id, validate_only };
-        // It may be gone at once.
+        // Read the node first: the write may remove it immediately.
         let before = self.read(|state| node_named(state, &node)).await?;
         let after = |state: &State, _| node_named(state, &node);
         let after = self.write(Op::DeleteNode { node: node.clone(), force }, options, after).await?;
-        // Asked again, it is gone already.
+        // On a retried request, the node is already deleted.
         Ok(Response::new(after.or(before).unwrap_or_else(|| wire::Node { name, ..Default::default() })))
     }
 
@@ -176,7 +176,7 @@ impl Api {
     }
 }
 
-/// Watches of nodes. A node shows what tasks and migrations take of it.
+/// The watch source for nodes, including the resources that tasks and migrations reserve on them.
 struct WatchedNodes;
 
 impl Watched for WatchedNodes {
@@ -208,7 +208,7 @@ impl Watched for WatchedNodes {
     }
 }
 
-/// A node with what is taken of it.
+/// Renders a node with its reserved resources and task count.
 pub(super) fn render_node(state: &State, node: &Node) -> wire::Node {
     let usage = state.usage(&node.name);
     wire::Node {
@@ -219,7 +219,7 @@ pub(super) fn render_node(state: &State, node: &Node) -> wire::Node {
     }
 }
 
-/// A node by name.
+/// Looks up a node by name and renders it.
 pub(super) fn node_named(state: &State, name: &NodeName) -> Option<wire::Node> {
     state.node(name).map(|found| render_node(state, found))
 }

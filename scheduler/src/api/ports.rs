@@ -1,5 +1,5 @@
-//! Refuses to publish a port on which something listens on a node. The nodes are asked at the time of the request, because
-//! listeners come and go without the log hearing of it.
+//! Rejects published ports that are already in use on a node. Nodes are queried at request time, because host
+//! listeners are not tracked in the Raft log.
 
 use super::Api;
 use dray_model::Liveness;
@@ -15,11 +15,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// How long the nodes have to answer.
+/// Timeout for fetching a node's listening ports.
 const LISTENING_PORTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Api {
-    /// Refuses a template that newly publishes a port which a node uses itself. Returns a warning if some nodes didn't answer.
+    /// Rejects a template that newly publishes a port already in use on a node. Returns a warning if some
+    /// nodes didn't respond.
     pub(super) async fn check_ports(
         &self,
         name: &WorkloadName,
@@ -39,7 +40,7 @@ impl Api {
                 Protocol::Udp => ports.udp.contains(&port.into()),
             };
             let (node, _) = answers().find(|(_, ports)| ports.as_ref().is_some_and(listens))?;
-            let problem = format!("something else listens on port {port} of {node}; choose another one");
+            let problem = format!("port {port} is already in use on {node}; choose another port");
             Some(Violation { field: format!("{field}.publish"), problem })
         };
         let violations: Vec<Violation> = new.into_iter().filter_map(conflict).collect();
@@ -49,7 +50,7 @@ impl Api {
         let mut silent = answers().filter(|(_, ports)| ports.is_none()).map(|(node, _)| node);
         Ok(silent.next().map(|node| {
             let count = 1 + silent.count();
-            format!("published ports were not checked for conflicts on nodes that didn't answer: {count}, such as {node}")
+            format!("published ports were not checked for conflicts on {count} node(s) that did not respond, including {node}")
         }))
     }
 
@@ -60,7 +61,8 @@ impl Api {
     }
 }
 
-/// The ports that a template publishes and its workload doesn't yet, each with its path in the manifest.
+/// Returns the ports that `template` publishes and the workload doesn't publish yet, each with its manifest
+/// field path.
 fn newly_published(state: &State, name: &WorkloadName, template: &Template) -> Vec<(String, Protocol, u16)> {
     let old = || state.workload(name).into_iter().flat_map(|workload| workload.spec.template.ports());
     let new = template
@@ -69,7 +71,7 @@ fn newly_published(state: &State, name: &WorkloadName, template: &Template) -> V
     new.filter_map(|(field, port)| Some((field, port.protocol, port.publish?))).collect()
 }
 
-/// Hollow nodes have no kernel, and no ports.
+/// Returns the ready nodes, except hollow nodes, which have no kernel and no ports.
 fn ready_nodes(state: &State) -> Vec<(NodeName, SocketAddr)> {
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
     let real = ready.filter(|node| !node.about.capabilities.kernel.is_empty());

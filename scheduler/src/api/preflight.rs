@@ -1,5 +1,5 @@
-//! What a move would be like: what the scheduler knows, and what the source's
-//! agent sees when it looks at the task. Nothing is touched.
+//! Migration preflight checks. Combines the scheduler's checks with the source agent's inspection of the
+//! task, without changing anything.
 
 use super::Api;
 use super::error::{of_refusal, parsed};
@@ -14,20 +14,21 @@ use std::time::Duration;
 use tonic::Status;
 use wire::finding::Severity;
 
-/// How long the source may take to look.
+/// Timeout for the source agent's inspection of the task.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Where to ask, and what.
+/// A preflight request for the source agent, and that agent's address.
 struct Question {
     way: Move,
     source_address: SocketAddr,
     request: wire::PreflightRequest,
-    /// What can be said without asking.
+    /// A finding that the scheduler derives without the agent.
     known: Option<wire::Finding>,
 }
 
 impl Api {
-    /// Answers also when the task can't move: then a finding says why.
+    /// Runs the preflight checks. If the task can't be migrated, the call still succeeds and a finding gives
+    /// the reason.
     pub(super) async fn preflight_of(
         &self,
         request: wire::CreateMigrationRequest,
@@ -37,7 +38,7 @@ impl Api {
         let target = target.map(|target| parsed(target, "target")).transpose()?;
         let overrides = overrides_from_wire(request.policy.unwrap_or_default(), "policy.")?;
         let wish = Wish { task: &task, target: target.as_ref(), overrides: &overrides };
-        // As in `migrate`, usage helps to choose a target, and doesn't overrule a user's.
+        // As in `migrate`, usage metrics help to choose a target but never override the user's choice.
         let loads =
             if target.is_none() { crate::usage::loads(&self.cluster).await } else { Default::default() };
         match self.read(|state| question(&Room::with_loads(state, &loads), wish)).await? {
@@ -62,7 +63,7 @@ impl Api {
         let looked = async {
             let mut agent = self.agents.of(&way.source, source_address)?;
             let answer = tokio::time::timeout(PATIENCE, agent.preflight(request)).await;
-            answer.map_err(|_| Status::deadline_exceeded("it took too long"))?
+            answer.map_err(|_| Status::deadline_exceeded("timed out"))?
         };
         let (mut findings, estimate) = match looked.await {
             Ok(answer) => {
@@ -102,19 +103,20 @@ fn question(room: &Room<'_>, wish: Wish<'_>) -> Result<Question, Refusal> {
     Ok(Question { source_address: address(&way.source)?, way, request, known })
 }
 
-/// Programs ask once what a kernel can do, and CRIU makes again only what the target's kernel has.
+/// Warns if the target's kernel is older than the source's. Applications probe kernel features only once, and
+/// CRIU can restore only what the target's kernel supports.
 fn older(target: &str, source: &str) -> Option<wire::Finding> {
     let message = format!(
-        "the target's kernel {target} is older than the source's {source}: what the program uses of the newer one it won't \
-         find there; if CRIU can't make something again the move is aborted, and the task runs on"
+        "the target's kernel {target} is older than the source's {source}: newer kernel features that the application uses will be \
+        missing; if CRIU cannot restore the task, the migration is aborted and the task keeps running"
     );
     is_older(target, source).then(|| finding(Severity::Warning, "Kernel", message))
 }
 
-/// A source that can't look at a task can't send it, either.
+/// Returns the blocker for a failed inspection: a source that can't inspect a task can't migrate it either.
 fn unseen(source: &NodeName, status: &Status) -> wire::Finding {
     let why = status.message();
-    let message = format!("{source} could not look at the task, so a move could not begin: {why}");
+    let message = format!("{source} failed to inspect the task, so a migration cannot start: {why}");
     finding(Severity::Blocker, "Source", message)
 }
 

@@ -1,6 +1,6 @@
-//! The service `Registries`. One node speaks to the registry, and gets the login with that one request; if it can't connect,
-//! the next node tries. The log hears of a
-//! pulled image when that node has all of it; the other nodes then fetch it as they fetch an imported one.
+//! The `Registries` gRPC service. One node contacts the registry and receives the credentials with that
+//! request. If the node can't connect, the next node tries. A pulled image is recorded in the Raft log once
+//! the node has all of it. Other nodes then fetch it like an imported image.
 
 mod failover;
 mod settings;
@@ -27,7 +27,7 @@ use wire::image_news::News;
 use wire::registries_server::Registries;
 use wire::secrets_server::Secrets;
 
-/// How many other nodes a node asks for a layer before it asks the registry.
+/// Maximum number of peer nodes to try for a layer before falling back to the registry.
 const PEERS_ASKED: usize = 8;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -44,7 +44,7 @@ impl Registries for Api {
         settings::check(&given)?;
         let new =
             if replace { given.clone() } else { settings::filled(&given, &self.stored(&given.host).await?) };
-        // Only a new password is tried, so a mirror can be named while the registry is away.
+        // Only a newly given password is verified, so a mirror can be configured while the registry is down.
         let tried = wire::Registry { password: given.password, ..self.with_defaults(&new).await? };
         let check = |mut agent: Client| {
             let tried = tried.clone();
@@ -79,7 +79,7 @@ impl Registries for Api {
         let request = request.into_inner();
         let reference = normalised(&request.reference);
         let known = self.read(|state| state.image(&reference).cloned()).await?;
-        // A digest means the same content for ever.
+        // A reference by digest is immutable, so it needs no second pull.
         if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
             return Ok(Response::new(Box::pin(stream::iter([Ok(done(image.into()))]))));
         }
@@ -131,7 +131,7 @@ impl Registries for Api {
 }
 
 impl Api {
-    /// Pulls images as `clusterctl image pull` does, for the scheduler itself.
+    /// Returns a callback that lets the scheduler pull images like `clusterctl image pull`.
     pub fn puller(self) -> Pull {
         Arc::new(move |reference| {
             let api = self.clone();
@@ -153,12 +153,13 @@ impl Api {
         self.announce_as(&reference, node, image).await.map(done)
     }
 
-    /// The agent of the named node, or those of a few ready nodes if the name is empty.
+    /// Returns the client for the named node, or clients for a few ready nodes if `name` is empty.
     async fn candidates(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
         self.read(|state| self.image_agents(chosen(state, name)?)).await?
     }
 
-    /// Where an image may come from: the mirrors, each with its own login, and then the image's registry.
+    /// Returns the repositories to pull an image from: first the mirrors, each with its own credentials, then
+    /// the image's registry.
     async fn sources(&self, reference: &str) -> Result<Vec<wire::Repository>, Status> {
         let own = self.repository(repository(reference)).await?;
         let mut sources = Vec::new();
@@ -177,7 +178,7 @@ impl Api {
         Ok(settings::filled(own, &settings::general(self.stored(DEFAULT_REGISTRY).await?)))
     }
 
-    /// A registry's own settings, which are empty if none are stored.
+    /// Loads a registry's settings, without defaults. Returns empty settings if none are stored.
     async fn stored(&self, host: &str) -> Result<wire::Registry, Status> {
         let id = SecretId { kind: Kind::Registry, name: host.into() };
         let values = self.read(|state| state.secret(&id).map(|secret| secret.values.clone())).await?;
@@ -185,7 +186,7 @@ impl Api {
         Ok(settings::of_entries(host, &entries.unwrap_or_default()))
     }
 
-    /// Stores a registry's settings. If all of them are empty, its object is deleted.
+    /// Stores a registry's settings, or deletes the `Registry` object if all settings are empty.
     async fn store(&self, registry: &wire::Registry) -> Result<(), Status> {
         let (kind, name, entries) =
             (wire::SecretKind::Registry.into(), registry.host.clone(), settings::entries(registry));
@@ -206,7 +207,7 @@ fn chosen<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>,
             with_reason(
                 Code::FailedPrecondition,
                 reason,
-                "no node is ready to ask the registry; start an agent",
+                "no node is ready to contact the registry; start a node agent",
             )
         };
         return Some(receivers(state)).filter(|ready| !ready.is_empty()).ok_or_else(none);
@@ -216,8 +217,8 @@ fn chosen<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>,
     Ok(vec![found])
 }
 
-/// The addresses of a few nodes that together have the images that `puller` lacks. Other versions of the same image share
-/// most layers, so they count first, and then the latest images.
+/// Returns the addresses of a few nodes that together hold the images that `puller` lacks. Prefers other
+/// versions of the same image, which share most layers, then the newest images.
 fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
     let wanted = repository(reference);
     let mut images: Vec<&Image> =

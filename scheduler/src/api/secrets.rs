@@ -1,4 +1,5 @@
-//! The services `Secrets`, for users, and `NodeSecrets`, for agents. No error and no log line here contains a value.
+//! The `Secrets` gRPC service for users and the `NodeSecrets` service for agents. Errors and logs never
+//! contain secret values.
 
 use super::error::{of_refusal, parsed};
 use super::workloads::render_change;
@@ -70,7 +71,7 @@ impl Secrets for Api {
         let values = self.read(|state| Some(state.secret(&source.id)?.values.clone())).await?;
         let content = self.content(&source, values)?;
         self.note_access(source.id.to_string(), "Reveal", source.reference()).await?;
-        tracing::info!(%user, "reveal {} {}", source.id.kind, source.reference());
+        tracing::info!(%user, "revealed {} {}", source.id.kind, source.reference());
         Ok(Response::new(content))
     }
 
@@ -98,13 +99,13 @@ impl NodeSecrets for Api {
             state.may_fetch(&node, &source).then(|| state.secret(&source.id)?.version(&source).cloned())
         });
         let denied =
-            || auth::denied(format!("no task of {node} uses {} {}", source.id.kind, source.reference()));
+            || auth::denied(format!("no task on {node} uses {} {}", source.id.kind, source.reference()));
         self.content(&source, values.await?.ok_or_else(denied)?).map(Response::new)
     }
 }
 
 impl Api {
-    /// Decrypts what a source means of a secret's values.
+    /// Decrypts the secret values that `source` selects.
     fn content(&self, source: &Source, values: Option<Values>) -> Result<wire::SecretContent, Status> {
         let id = &source.id;
         let values = values.ok_or_else(|| of_refusal(Refusal::UnknownSecret { id: id.clone() }))?;
@@ -117,7 +118,7 @@ impl Api {
         Ok(wire::SecretContent { entries, changed_ms: changed_ms(&values) })
     }
 
-    /// Refuses to store what another scheduler couldn't decrypt.
+    /// Fails if a reachable scheduler has a different `secrets.key` and so couldn't decrypt a new value.
     async fn check_keys(&self) -> Result<(), Status> {
         let (ours, all) = (self.cluster.vault().key_id(), self.cluster.statuses().await);
         let Some(other) = all.iter().find(|other| other.reachable && other.secrets_key_id != ours) else {
@@ -125,13 +126,13 @@ impl Api {
         };
         let (one, other) = (self.cluster.id(), other.id);
         let message = format!(
-            "schedulers {one} and {other} don't have the same secrets.key: give them the same file, and restart them (docs/secrets.md)"
+            "schedulers {one} and {other} have different secrets.key files; copy the same file to both and restart them (see docs/secrets.md)"
         );
         Err(with_reason(Code::FailedPrecondition, "SecretsKey", message))
     }
 }
 
-/// A secret as users see it.
+/// Renders a secret's metadata, without the values.
 fn shown(state: &State, secret: &Secret) -> wire::Secret {
     wire::Secret {
         kind: wire::SecretKind::from(secret.id.kind).into(),

@@ -1,7 +1,8 @@
-//! Refuses containers that could never start, before the log hears of them. Only a node that has the image can tell.
+//! Rejects containers that could never start, before the workload is written to the Raft log. Only a node
+//! that has the image can check this.
 //!
-//! This is help for users, and no rule of the cluster. If no node answers, the workload is taken, and its tasks say why
-//! they don't start.
+//! The check is best effort. If no node responds, the workload is accepted, and its tasks report why they
+//! don't start.
 
 use super::Api;
 use dray_model::Liveness;
@@ -19,21 +20,21 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-/// How many nodes are asked about one container at most.
+/// Maximum number of nodes queried per container.
 const ASKED_MAX: usize = 3;
-/// How long a node has before the next one is asked, too. A node may have to unpack the image first.
+/// Delay before a hedged request goes to the next node. A node may have to unpack the image first.
 const HEAD_START: Duration = Duration::from_millis(500);
-/// How long all nodes have. `clusterctl` tries another scheduler after ten seconds.
+/// Overall timeout for checking a container. `clusterctl` tries another scheduler after ten seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to ask about one container, and whom.
+/// The check request for one container, and the nodes that can serve it.
 struct Question {
     request: CheckContainerRequest,
     holders: Vec<(NodeName, SocketAddr)>,
 }
 
 impl Api {
-    /// Refuses a template with a new or changed container that can't start. Otherwise returns warnings.
+    /// Rejects a template with a new or changed container that can't start. Returns warnings otherwise.
     pub(super) async fn check_startable(
         &self,
         name: &WorkloadName,
@@ -56,7 +57,7 @@ impl Api {
         if violations.is_empty() { Ok(warnings) } else { Err(Invalid { violations }.into()) }
     }
 
-    /// The first answer of a node.
+    /// Sends hedged requests to the nodes that hold the image, and returns the first successful response.
     async fn ask_holders(&self, Question { request, holders }: Question) -> Option<CheckContainerResponse> {
         let mut asked = FuturesUnordered::new();
         for (turn, (node, address)) in (0..).zip(holders) {
@@ -70,20 +71,21 @@ impl Api {
             match asked.next().await? {
                 Ok(answer) => return Some(answer.into_inner()),
                 Err(status) => {
-                    tracing::debug!("ask a node whether a container can start: {}", status.message())
+                    tracing::debug!("failed to check on a node whether a container can start: {}", status.message())
                 }
             }
         }
     }
 }
 
-/// There is no question about a container that the workload has already, or whose image the cluster lacks.
+/// Prepares the check of a container. Returns `None` if the container is unchanged or the cluster lacks its
+/// image.
 fn question(state: &State, name: &WorkloadName, container: &Container) -> Option<Question> {
     let is_known =
         state.workload(name).is_some_and(|workload| workload.spec.template.containers.contains(container));
     let image = state.image(&container.image).filter(|_| !is_known)?;
     let holders = image.holders.iter().filter_map(|holder| state.node(holder));
-    // A hollow node names no kernel, and nobody listens at its address.
+    // Skip hollow nodes: they report no kernel, and nothing listens at their address.
     let able =
         holders.filter(|node| node.liveness == Liveness::Ready && !node.about.capabilities.kernel.is_empty());
     Some(Question {

@@ -1,4 +1,4 @@
-//! Streams of answers, and what ends them.
+//! Helpers for relaying gRPC streams between clients and agents.
 
 use super::error::relayed;
 use futures::{Stream, StreamExt, stream};
@@ -6,15 +6,15 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::{Status, Streaming};
 
-/// A stream of answers.
+/// A boxed gRPC response stream.
 pub(super) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Why a user's stream broke off.
+/// Holds the error that terminated a client's request stream.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Broken(Arc<Mutex<Option<Status>>>);
 
 impl Broken {
-    /// The error, if there was one.
+    /// Takes the stream's error, if any.
     pub(super) fn take(&self) -> Option<Status> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -24,8 +24,8 @@ impl Broken {
     }
 }
 
-/// A user's messages as a stream to an agent. It ends where the user's broke
-/// off or `check` refused one, and the second value knows whether that was so.
+/// Forwards a client's request stream to an agent until the stream fails or `check` rejects a message. The
+/// returned [`Broken`] receives that error.
 pub(super) fn until_broken<T: Send + 'static>(
     first: T,
     rest: impl Stream<Item = Result<T, Status>> + Send + 'static,
@@ -41,8 +41,8 @@ pub(super) fn until_broken<T: Send + 'static>(
     (stream::iter([first]).chain(rest), broken)
 }
 
-/// A user's first message and the others as one stream to an agent. If the user's stream breaks, the agent's ends as if the user
-/// had closed it.
+/// Chains a client's first message and remaining stream into one stream for an agent. If the client's stream
+/// fails, the agent sees a normal end of stream.
 pub(super) fn joined<T: Send + 'static>(
     first: T,
     rest: Streaming<T>,
@@ -50,7 +50,7 @@ pub(super) fn joined<T: Send + 'static>(
     until_broken(first, rest, |_| Ok(())).0
 }
 
-/// An agent's answers as our own, with its name at every error.
+/// Relays an agent's response stream, prefixing every error with the node name `from`.
 pub(super) fn relay<T: Send + 'static>(
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
     from: String,

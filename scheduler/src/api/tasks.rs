@@ -1,5 +1,5 @@
-//! The service `Tasks`. Logs and Exec are relayed to the agent of the task's
-//! node; when either side goes, the other's stream is dropped, which ends it.
+//! The `Tasks` gRPC service. `Logs` and `Exec` are relayed to the agent on the task's node. When either side
+//! disconnects, the other side's stream is dropped.
 
 use super::error::{missing, of_refusal, parsed};
 use super::stream::{Boxed, joined};
@@ -77,7 +77,7 @@ impl Tasks for Api {
         let mut input = request.into_inner();
         let first = input.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = &first.message else { return Err(missing("start")) };
-        // The arguments stay out of the event, because they may hold passwords.
+        // Keep the arguments out of the audit event: they may contain passwords.
         let program = start.command.first().cloned().unwrap_or_default();
         let line = self.enter(&start.task, "Exec", program).await?;
         line.relay(line.peer().exec(joined(first, input)).await)
@@ -108,7 +108,7 @@ impl Tasks for Api {
     }
 }
 
-/// The task that a name or an address stands for: of a workload, one that is ready.
+/// Resolves a name or IP address to a task. For a workload name or service IP, picks one of the ready tasks.
 fn reachable(state: &State, to: &str) -> Result<TaskId, Status> {
     let ip = to.parse::<Ipv4Addr>().ok();
     let is_meant =
@@ -116,27 +116,27 @@ fn reachable(state: &State, to: &str) -> Result<TaskId, Status> {
     if let Some(workload) = state.workloads().values().find(is_meant) {
         let ready: Vec<&Task> =
             state.tasks_of(&workload.name).filter(|task| task.observed.is_ready()).collect();
-        // One after the other, more or less.
+        // Approximate round robin.
         let turn = usize::try_from(unix_ms()).unwrap_or_default().checked_rem(ready.len());
-        let none = || Status::failed_precondition(format!("no task of {} is ready", workload.name));
+        let none = || Status::failed_precondition(format!("workload {} has no ready tasks", workload.name));
         return turn.map(|turn| ready[turn].id.clone()).ok_or_else(none);
     }
     match ip {
         None => {
-            let unknown = |_| Status::not_found(format!("there is no workload and no task {to}"));
+            let unknown = |_| Status::not_found(format!("workload or task {to} not found"));
             to.parse().map_err(unknown)
         }
         Some(ip) => {
             let task = state.tasks().values().find(|task| task.ip == ip);
-            let unknown = || Status::not_found(format!("no task has the address {ip}"));
+            let unknown = || Status::not_found(format!("no task has the IP address {ip}"));
             task.map(|task| task.id.clone()).ok_or_else(unknown)
         }
     }
 }
 
-/// Watches of tasks. A task shows its workload's labels, and why it waits.
+/// The watch source for tasks, including their workload's labels and the reason why they are pending.
 struct WatchedTasks {
-    /// Only the tasks of these workloads; all tasks if it is empty.
+    /// Restricts the watch to these workloads. Empty means all tasks.
     workloads: BTreeSet<WorkloadName>,
 }
 
@@ -169,7 +169,7 @@ impl Watched for WatchedTasks {
                 _ => {}
             }
         }
-        // Why a task waits changes with whatever happens to others.
+        // Any change can alter the reason why a task is pending.
         if !changes.is_empty() {
             touched.extend(state.waiting().map(|task| task.id.clone()));
         }
@@ -188,12 +188,12 @@ impl Watched for WatchedTasks {
     }
 }
 
-/// A task with its workload's labels and image, and why it isn't running.
+/// Renders a task with its workload's labels and image, and the reason why the task isn't running.
 pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reasons<'a>) -> wire::Task {
     let image = state.template(&task.id.workload, task.revision).map(|t| t.container().image.clone());
     let awaited = super::fetching::awaited(state, task);
     let message = match (reasons.of(task), awaited) {
-        (none, Some(image)) if none.is_empty() => format!("waits for image {}", image.reference),
+        (none, Some(image)) if none.is_empty() => format!("waiting for image {}", image.reference),
         (message, _) => message,
     };
     wire::Task {
@@ -209,7 +209,8 @@ pub(super) fn render_task<'a>(state: &State, task: &'a Task, reasons: &mut Reaso
     }
 }
 
-/// The record of a move may know that a task stands still before the task's node says so.
+/// Returns whether a task is frozen or migrating. The migration record may show the freeze before the task's
+/// node reports it.
 fn motion(state: &State, task: &Task) -> Motion {
     match task.migration.and_then(|id| state.migration(id)).map(|migration| migration.phase) {
         _ if task.observed.phase != TaskPhase::Running => Motion::Free,
@@ -218,7 +219,7 @@ fn motion(state: &State, task: &Task) -> Motion {
     }
 }
 
-/// The containers of a task that has several, in the order of the template.
+/// Renders the containers of a multi-container task in template order. Empty for a single-container task.
 fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
     let template = state.template(&task.id.workload, task.revision).filter(|t| t.containers.len() > 1);
     let render = |container: &Container| {

@@ -1,4 +1,4 @@
-//! The service `Volumes`.
+//! The `Volumes` gRPC service.
 
 use super::error::{of_refusal, parsed, relayed};
 use super::stream::{Boxed, relay, until_broken};
@@ -20,7 +20,7 @@ use wire::import_volume_request::Message;
 use wire::store_volume_request::Message as Stored;
 use wire::volumes_server::Volumes;
 
-/// How long a list waits for the nodes to say how full their volumes are.
+/// Timeout for fetching volume usage from a node while listing volumes.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
@@ -49,10 +49,10 @@ impl Volumes for Api {
         let request = request.into_inner();
         let id: VolumeId = parsed(&request.name, "name")?;
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // It can't be read afterwards.
+        // Read the volume first: it can't be read after the deletion.
         let before = self.read(|state| named(state, &id)).await?;
         self.write(Op::DeleteVolume { id: id.clone() }, options, |_, _| ()).await?;
-        // Asked again, it is gone already.
+        // On a retried request, the volume is already deleted.
         let gone = || wire::Volume { name: id.into(), ..Default::default() };
         Ok(Response::new(before.unwrap_or_else(gone)))
     }
@@ -117,14 +117,15 @@ impl Volumes for Api {
         let mut file = request.into_inner();
         let first = file.message().await?.and_then(|request| request.message);
         let Some(Message::Name(name)) = first else {
-            return Err(Invalid::field("name", "is missing").into());
+            return Err(Invalid::field("name", "is required").into());
         };
         let (task, id) = selection(&name)?;
         let (place, created_ms) = self.read(|state| (place_for(state, &task), state.clock_ms())).await?;
         let Place { node, address, most_bytes } = place.ok_or_else(|| {
-            with_reason(Code::Unavailable, "NoNode", "no node is ready to take the volume; start an agent")
+            with_reason(Code::Unavailable, "NoNode", "no node is ready to import the volume; start a node agent")
         })?;
-        // Other imports may begin before there is another entry in the log, also through other schedulers.
+        // Use the wall clock as a unique number: other imports, also on other schedulers, may start before
+        // the Raft log advances.
         let since = dray_linux::clock::unix_time();
         let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
         let name = id.map(|id| id.name).unwrap_or_default();
@@ -147,7 +148,8 @@ impl Volumes for Api {
 }
 
 impl Api {
-    /// Asks a node how full its volumes are. A node that doesn't answer in time leaves gaps in the list.
+    /// Fetches volume usage from a node. Returns `None` on error or timeout, which leaves the usage blank in
+    /// the list.
     async fn measure(
         &self,
         (node, address): (NodeName, SocketAddr),
@@ -160,7 +162,7 @@ impl Api {
     }
 }
 
-/// The directories of the volumes on each node that answers its heartbeats.
+/// Returns the volume directories of each ready node that is sending heartbeats.
 fn dirs_by_node(state: &State) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> {
     let mut dirs: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for volume in state.volumes().records().values() {
@@ -175,7 +177,7 @@ fn dirs_by_node(state: &State) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> 
     dirs
 }
 
-/// Parses `TASK`, which means all volumes of the task, or `TASK/NAME`.
+/// Parses `TASK` (all volumes of the task) or `TASK/NAME` (one volume).
 fn selection(name: &str) -> Result<(TaskId, Option<VolumeId>), Status> {
     if !name.contains('/') {
         return Ok((parsed(name, "name")?, None));
@@ -189,15 +191,15 @@ fn imported(stored: &wire::StoredVolume) -> Result<ImportedVolume, Status> {
     Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
 }
 
-/// One message of an import, for the agent.
+/// Converts a client's import message to the message sent to the agent.
 fn stored(message: Result<wire::ImportVolumeRequest, Status>) -> Result<Stored, Status> {
     match message?.message {
         Some(Message::Chunk(chunk)) => Ok(Stored::Chunk(chunk)),
-        Some(Message::Name(_)) | None => Err(Invalid::field("chunk", "is missing").into()),
+        Some(Message::Name(_)) | None => Err(Invalid::field("chunk", "is required").into()),
     }
 }
 
-/// One volume or all of a task's, and the node that has them.
+/// Looks up one volume, or all volumes of a task, and the ready node that holds them.
 fn home(
     state: &State,
     task: &TaskId,
@@ -216,21 +218,23 @@ fn home(
     Ok((node.name.clone(), node.about.peer_address, volumes))
 }
 
-/// A node that can take a volume.
+/// The node that receives an imported volume.
 struct Place {
     node: NodeName,
     address: SocketAddr,
-    /// How much room there is.
+    /// Maximum size of the import on this node.
     most_bytes: u64,
 }
 
-/// Where new volumes go: to the others of their slot, or else to the open node with the most capacity.
+/// Chooses the node for an imported volume: the node with the slot's other volumes, otherwise the schedulable
+/// node with the most free disk space.
 fn place_for(state: &State, slot: &TaskId) -> Option<Place> {
     let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
     let ready = state.nodes().values().filter(|node| node.liveness == Liveness::Ready);
     let best = ready
         .max_by_key(|node| (others.contains(&&node.name), node.is_open(), state.free(node).disk_bytes))?;
-    // A volume that reserves less than its size can be restored, even if no node could reserve all of it.
+    // A sparse volume, which reserves less than its size, can be restored even if no node could reserve the
+    // full size.
     let sparse = state.volumes().all_of_slot(slot).filter(|volume| volume.reserved_bytes < volume.size_bytes);
     let most_bytes = sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
     Some(Place { node: best.name.clone(), address: best.about.peer_address, most_bytes })

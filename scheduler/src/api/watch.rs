@@ -1,11 +1,10 @@
-//! Watches: everything first, then changes, each object as it is when it is
-//! sent. Works on any scheduler, because every one applies the same log.
+//! Watches. A watch sends a full snapshot and then changes, each with the object's state at send time. Any
+//! scheduler can serve a watch, because all apply the same Raft log.
 //!
-//! A response's `index` says up to where everything has been sent, so only
-//! the last response of a round carries the new index: a watch that breaks
-//! off in the middle of a round repeats it.
+//! A response's `index` is the log index up to which all changes have been sent. Only the last response of a
+//! batch carries the new index, so a watch that is interrupted mid-batch repeats the batch when it resumes.
 //!
-//! What is special to a kind of objects stands in the file of that kind, which implements [`Watched`].
+//! Each object kind implements [`Watched`] in its own file.
 
 use super::Api;
 use super::error::parsed;
@@ -28,29 +27,29 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status};
 use wire::watch_response::Object;
 
-/// Responses that may wait for a slow watcher; then it gets fewer, later ones.
+/// Maximum number of responses queued for a slow watcher. Beyond this, changes are coalesced.
 const QUEUE: usize = 64;
 
-/// A kind of objects that users can watch.
+/// An object kind that users can watch.
 pub(super) trait Watched: Send + Sync + 'static {
-    /// What tells two objects of this kind apart.
+    /// The key that identifies an object of this kind.
     type Id: Ord + Clone + Send + Sync;
 
-    /// Whether an object can change or be removed. Of a kind that never does, a watch needs to remember nothing.
+    /// Whether objects of this kind can change or be removed. If not, a watch doesn't track what it has sent.
     const CHANGES: bool = true;
 
-    /// All objects.
+    /// Returns the IDs of all objects of this kind.
     fn all(&self, state: &State) -> Vec<Self::Id>;
 
-    /// The objects that look different after these changes of the state, or may.
+    /// Returns the objects whose API representation may be affected by `changes`.
     fn touched(&self, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<Self::Id>;
 
-    /// Waits until objects look different although the state hasn't changed. Nothing is lost by cancelling it.
+    /// Waits until objects change for a reason outside the replicated state. Cancel safe.
     fn stirred(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// An object as users see it, with the labels by which it is selected.
+    /// Renders an object, and returns it with the labels that selectors match against.
     fn find<'a>(
         &self,
         state: &'a State,
@@ -58,7 +57,7 @@ pub(super) trait Watched: Send + Sync + 'static {
         reasons: &mut Reasons<'a>,
     ) -> Option<(Object, Labels)>;
 
-    /// What users are sent of an object that is gone: its name.
+    /// Returns the tombstone sent for a deleted object, which carries only the name.
     fn absent(&self, id: &Self::Id) -> Object;
 }
 
@@ -69,7 +68,7 @@ impl From<Compacted> for Status {
 }
 
 impl Api {
-    /// Begins a watch.
+    /// Starts a watch and returns its response stream.
     pub(super) async fn watch_objects<W: Watched>(
         &self,
         watched: W,
@@ -97,22 +96,22 @@ struct Watch<W: Watched> {
     handle: Handle,
     watched: W,
     selector: Selector,
-    /// Everything up to here has been sent.
+    /// Log index up to which all changes have been sent.
     index: u64,
-    /// What the watcher has of each object, by its digest.
+    /// Digest of the version of each object that was last sent.
     sent: BTreeMap<W::Id, u64>,
-    /// Whether the watcher may have objects that `sent` doesn't know of.
+    /// Whether the watch was resumed, so that the client may have objects that are not in `sent`.
     resumed: bool,
     queue: mpsc::Sender<Result<wire::WatchResponse, Status>>,
 }
 
-/// What a watcher has to be told, and up to which index that goes.
+/// A batch of updates for a watcher, covering the log up to index `applied`.
 struct Round<Id> {
     applied: u64,
     news: Vec<Found<Id>>,
 }
 
-/// One object, or its absence.
+/// An object's current state, or its removal.
 struct Found<Id> {
     id: Id,
     object: Object,
@@ -123,7 +122,7 @@ impl<W: Watched> Watch<W> {
     async fn run(mut self) {
         let mut applied = self.handle.subscribe_applied();
         if self.resumed {
-            // This scheduler may be behind the one that the watch was on before.
+            // This scheduler may lag behind the one that served the watch before.
             self.handle.wait_applied(self.index).await;
         } else if self.send_everything().await.is_err() {
             return;
@@ -131,14 +130,14 @@ impl<W: Watched> Watch<W> {
         loop {
             let began = Instant::now();
             let round = self.collect();
-            // The state was locked for so long; leave it alone for as long.
+            // Sleep for as long as the state lock was held, so that a watch doesn't starve others.
             tokio::time::sleep(began.elapsed()).await;
             let ended = round.is_err();
             if self.send_round(round).await.is_err() || ended {
                 return;
             }
-            // Changes while sending are seen at once; a watcher that is gone
-            // ends this although nothing changes.
+            // Changes made while sending wake this immediately. A disconnected watcher ends the loop even if
+            // nothing changes.
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
                 () = self.watched.stirred() => {}
@@ -169,7 +168,8 @@ impl<W: Watched> Watch<W> {
         Ok(Round { applied, news: found.into_iter().filter(|found| self.is_news(found)).collect() })
     }
 
-    /// Objects as the state has them. One that the selector doesn't select is absent for this watcher.
+    /// Renders the objects in `ids`. An object that doesn't match the selector counts as removed for this
+    /// watcher.
     fn find(&self, state: &State, ids: impl IntoIterator<Item = W::Id>) -> Vec<Found<W::Id>> {
         let mut reasons = Reasons::new(state);
         let found = ids.into_iter().map(|id| match self.watched.find(state, &id, &mut reasons) {
@@ -179,7 +179,7 @@ impl<W: Watched> Watch<W> {
         found.collect()
     }
 
-    /// Whether the watcher doesn't know it yet.
+    /// Returns whether the watcher lacks this version of the object, and marks the version as sent.
     fn is_news(&mut self, found: &Found<W::Id>) -> bool {
         if !W::CHANGES {
             return found.present;
@@ -213,7 +213,7 @@ impl<W: Watched> Watch<W> {
     }
 }
 
-/// Nobody watches any more.
+/// The watcher has disconnected.
 struct Gone;
 
 fn response<Id>(index: u64, found: Found<Id>) -> wire::WatchResponse {

@@ -1,4 +1,4 @@
-//! The service `Workloads`.
+//! The `Workloads` gRPC service.
 
 use super::error::parsed;
 use super::stream::Boxed;
@@ -92,10 +92,10 @@ impl Workloads for Api {
         let op =
             Op::DeleteWorkload { name: name.clone(), etag: given(request.etag), volumes: request.volumes };
         let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
-        // A workload without tasks may be gone by the time it is read again.
+        // Read the workload first: without tasks, the write may remove it immediately.
         let before = self.read(|state| workload_named(state, &name)).await?;
         let after = self.write(op, options, |state, _| workload_named(state, &name)).await?;
-        // Asked again, it is gone already.
+        // On a retried request, the workload is already deleted.
         let gone = || wire::Workload { name: name.into(), ..Default::default() };
         let before = || wire::Workload { deleting: true, ..before.unwrap_or_else(gone) };
         Ok(Response::new(after.unwrap_or_else(before)))
@@ -166,9 +166,9 @@ impl Workloads for Api {
     }
 }
 
-/// Watches of workloads. A workload shows counts of its tasks.
+/// The watch source for workloads, including their task counts.
 struct WatchedWorkloads {
-    /// Only these; all if it is empty.
+    /// Restricts the watch to these workloads. Empty means all workloads.
     names: BTreeSet<WorkloadName>,
 }
 
@@ -225,7 +225,7 @@ pub(super) fn render_change(change: WorkloadChange) -> wire::Change {
     }
 }
 
-/// A workload with the counts of its tasks.
+/// Renders a workload with its task counts.
 pub(super) fn render_workload(state: &State, workload: &Workload) -> wire::Workload {
     let tasks = || state.tasks_of(&workload.name);
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
@@ -257,7 +257,7 @@ fn has_succeeded(task: &Task) -> bool {
     task.observed.last_exit.is_none_or(|exit| exit.success())
 }
 
-/// When the next run of a schedule is due; zero if there is none.
+/// Returns the Unix time in milliseconds of a cron workload's next run, or zero if none is scheduled.
 fn next_run_ms(workload: &Workload) -> u64 {
     let cron = workload.spec.cron.as_ref().filter(|cron| !cron.suspended && !workload.deleting);
     let schedule = cron.map(Schedule::of);
@@ -265,12 +265,12 @@ fn next_run_ms(workload: &Workload) -> u64 {
     next.unwrap_or_default()
 }
 
-/// A workload by name.
+/// Looks up a workload by name and renders it.
 pub(super) fn workload_named(state: &State, name: &WorkloadName) -> Option<wire::Workload> {
     state.workload(name).map(|found| render_workload(state, found))
 }
 
-/// The labels of a workload; none when it is gone.
+/// Returns a workload's labels, or no labels if the workload doesn't exist.
 pub(super) fn labels_of(state: &State, workload: &WorkloadName) -> Labels {
     state.workload(workload).map(|workload| workload.labels.clone()).unwrap_or_default()
 }

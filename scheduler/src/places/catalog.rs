@@ -1,7 +1,8 @@
-//! What every node is told of all workloads ([`dray_model::catalog`]), and what is new for each.
+//! The catalog of all workloads ([`dray_model::catalog`]) that is sent to every node, with incremental
+//! updates.
 //!
-//! Each change of a workload gets a number. A node that knows everything up to some number is told what has a later one. So what a
-//! change costs depends on how much has changed, and on how many nodes there are to tell.
+//! Each workload change gets a version number. A node at some version receives only later changes, so the
+//! cost of an update depends on the size of the change and the number of nodes.
 
 use crate::raft::ring::Ring;
 use dray_model::catalog::{CatalogChange, Member, Node, Service};
@@ -11,29 +12,31 @@ use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// How many removed workloads are remembered, so that nodes hear of it. When there are more, each node is told everything again.
+/// Maximum number of tombstones for removed workloads. Beyond this, they are dropped and every node gets the
+/// full catalog again.
 const REMOVED_MAX: usize = 1000;
 
-/// The number of a change.
+/// A catalog version, incremented on every change.
 pub(super) type Edition = u64;
 
-/// The catalog, as of one index of the log.
+/// The catalog as of one Raft log index.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     index: u64,
     edition: Edition,
-    /// Whoever knows less than this is told everything.
+    /// Nodes with an older version than this get the full catalog.
     complete_since: Edition,
-    /// Each workload, and the change that made it so. `None`: it was removed.
+    /// Each workload's service entry and the version of its last change. `None` is the tombstone of a removed
+    /// workload.
     services: BTreeMap<WorkloadName, (Edition, Option<Service>)>,
-    /// The workloads by their last change.
+    /// Workload names indexed by the version of their last change.
     changed: BTreeMap<Edition, WorkloadName>,
-    /// All nodes, and the change that made them so.
+    /// All nodes by underlay IP, and the version of the last change to them.
     nodes: (Edition, BTreeMap<Ipv4Addr, Node>),
 }
 
 impl Catalog {
-    /// Takes in what the state has changed since the last time. Returns whether there is something new.
+    /// Applies the state changes since the last call. Returns whether the catalog changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &Ring) -> bool {
         let before = self.edition;
         let changes = ring.after(self.index).ok();
@@ -74,7 +77,8 @@ impl Catalog {
         self.edition != before
     }
 
-    /// Takes in one task's change without looking at its siblings. Returns `false` if that isn't enough.
+    /// Applies one task's change without scanning the workload's other tasks. Returns `false` if the whole
+    /// entry must be rebuilt.
     fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
         let is_independent = state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
         let Some((_, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent) else {
@@ -91,7 +95,7 @@ impl Catalog {
         true
     }
 
-    /// Gives a workload the next edition. Returns its entry.
+    /// Assigns the next catalog version to a workload, and returns the workload's entry.
     fn mark_changed(&mut self, name: WorkloadName) -> &mut Option<Service> {
         self.edition += 1;
         let (edition, service) = self.services.entry(name.clone()).or_default();
@@ -120,7 +124,8 @@ impl Catalog {
         }
     }
 
-    /// What is new for a node that knows it up to `read`, which is moved on. `None`: nothing.
+    /// Returns the changes since version `read`, or `None` if there are none, and advances `read` to the
+    /// current version.
     pub(super) fn since(&self, read: &mut Option<Edition>) -> Option<CatalogChange> {
         let known = read.replace(self.edition).filter(|known| *known >= self.complete_since);
         if known == Some(self.edition) {
@@ -136,7 +141,7 @@ impl Catalog {
     }
 }
 
-/// A workload as others see it.
+/// Builds a workload's catalog entry.
 fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let workload = state.workload(name)?;
     let falls_back = workload.spec.unready_fallback && !state.tasks_of(name).any(is_ready);
@@ -160,10 +165,11 @@ fn is_ready(task: &Task) -> bool {
     task.observed.is_ready() && task.desired == Desired::Run
 }
 
-/// Whether a task has no container, and hasn't had one on its node. While its node is lost, it may still have one.
+/// Returns whether a task has no container that could still hold connections. A task on a lost node may still
+/// have one.
 fn is_gone(task: &Observed) -> bool {
     match task.phase {
-        // A container that ended, and is started again where it was, has closed its connections.
+        // A container that exited and is restarting on the same node has closed its connections properly.
         TaskPhase::Pending | TaskPhase::Preparing => task.last_exit.is_none(),
         TaskPhase::Exited | TaskPhase::Failed | TaskPhase::Stopped => true,
         TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Stopping | TaskPhase::Unknown => false,

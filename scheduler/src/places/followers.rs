@@ -1,7 +1,7 @@
-//! Which node follows which address, and what each node is still to be told.
+//! Tracks which nodes subscribe to which IP addresses, and the updates pending for each node.
 //!
-//! Of an address that moves again before a node was told, only the last place matters. So what waits for a node is a set of
-//! addresses, and however slow a node is, it takes no more room than what it follows.
+//! Only the latest location of an address matters, so pending updates are a set of addresses. The memory used
+//! for a slow node is therefore bounded by the size of its subscription.
 
 use dray_model::NodeName;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,25 +9,25 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Most addresses that one node may follow: a quarter of the largest cluster's.
+/// Maximum number of addresses that one node may subscribe to: a quarter of the largest cluster's addresses.
 pub(super) const FOLLOWED_MAX: usize = 16_384;
 
-/// One node's stream.
+/// Identifies one node's endpoint stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct StreamId(u64);
 
-/// A node wants to follow more addresses than it may.
+/// A node tried to subscribe to more than `FOLLOWED_MAX` addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{node} can't follow {asked} addresses: at most {FOLLOWED_MAX}; leave some that aren't in use")]
+#[error("{node} cannot subscribe to {asked} addresses: the limit is {FOLLOWED_MAX}; unsubscribe from unused addresses")]
 pub(super) struct TooMany {
     node: NodeName,
     asked: usize,
 }
 
-/// All streams, by node and by address.
+/// All endpoint streams, indexed by node and by subscribed address.
 #[derive(Debug, Default)]
 pub(super) struct Followers {
-    /// The number of the next stream.
+    /// The ID of the next stream.
     next: u64,
     streams: BTreeMap<StreamId, Follower>,
     of_node: BTreeMap<NodeName, StreamId>,
@@ -38,9 +38,9 @@ pub(super) struct Followers {
 struct Follower {
     node: NodeName,
     follows: BTreeSet<Ipv4Addr>,
-    /// What it is to be told. Part of what it follows.
+    /// The subscribed addresses whose location has yet to be sent.
     owed: BTreeSet<Ipv4Addr>,
-    /// Told when there is something in `owed`, and when the stream has ended.
+    /// Notified when `owed` gains an address, and when the stream ends.
     wake: Arc<Notify>,
 }
 
@@ -52,7 +52,7 @@ impl Follower {
 }
 
 impl Followers {
-    /// Begins a node's stream, and ends the one that it had before.
+    /// Opens a stream for a node, and closes the node's previous stream.
     pub(super) fn begin(&mut self, node: NodeName) -> (StreamId, Arc<Notify>) {
         if let Some(former) = self.of_node.get(&node).copied() {
             self.end(former);
@@ -65,7 +65,7 @@ impl Followers {
         (stream, wake)
     }
 
-    /// Ends a stream. One that has ended already may be ended again.
+    /// Closes a stream and drops its subscriptions. Idempotent.
     pub(super) fn end(&mut self, stream: StreamId) {
         let Some(follower) = self.streams.remove(&stream) else { return };
         self.of_node.remove(&follower.node);
@@ -73,10 +73,10 @@ impl Followers {
         follower.wake.notify_one();
     }
 
-    /// Tells a stream these addresses, now and whenever they move.
+    /// Subscribes a stream to addresses. Their locations are sent now and whenever they move.
     ///
     /// # Errors
-    /// They would be too many. Nothing has changed then.
+    /// Fails without changing anything if the subscription limit would be exceeded.
     pub(super) fn follow(&mut self, stream: StreamId, wanted: BTreeSet<Ipv4Addr>) -> Result<(), TooMany> {
         let Some(follower) = self.streams.get_mut(&stream) else { return Ok(()) };
         let asked = follower.follows.union(&wanted).count();
@@ -94,7 +94,7 @@ impl Followers {
         Ok(())
     }
 
-    /// Tells a stream these addresses no more.
+    /// Unsubscribes a stream from addresses.
     pub(super) fn leave(&mut self, stream: StreamId, unwanted: &BTreeSet<Ipv4Addr>) {
         let Some(follower) = self.streams.get_mut(&stream) else { return };
         follower.follows.retain(|address| !unwanted.contains(address));
@@ -111,7 +111,7 @@ impl Followers {
         }
     }
 
-    /// Notes that these addresses have moved, for those who follow them.
+    /// Queues an update for every subscriber of the moved addresses.
     pub(super) fn moved(&mut self, addresses: &BTreeSet<Ipv4Addr>) {
         for address in addresses {
             for stream in self.of_address.get(address).into_iter().flatten() {
@@ -122,7 +122,7 @@ impl Followers {
         }
     }
 
-    /// Takes what a stream is to be told; `None`: the stream has ended.
+    /// Takes a stream's pending addresses. Returns `None` if the stream is closed.
     pub(super) fn take_owed(&mut self, stream: StreamId) -> Option<BTreeSet<Ipv4Addr>> {
         self.streams.get_mut(&stream).map(|follower| std::mem::take(&mut follower.owed))
     }
@@ -151,7 +151,7 @@ mod tests {
         let (two, _) = followers.begin(node("node-2"));
         followers.follow(one, addresses([1, 2])).unwrap();
         followers.follow(two, addresses([2, 3])).unwrap();
-        assert_eq!(followers.take_owed(one), Some(addresses([1, 2])), "each is told once at the beginning");
+        assert_eq!(followers.take_owed(one), Some(addresses([1, 2])), "each address is sent once on subscription");
         assert_eq!(followers.take_owed(two), Some(addresses([2, 3])));
         followers.moved(&addresses([1, 4]));
         followers.moved(&addresses([1, 2]));

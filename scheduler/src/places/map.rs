@@ -1,4 +1,4 @@
-//! Where every address is. A copy of what the state says, by address, so that a question costs one look and a change what it touches.
+//! An index from IP address to node, derived from the cluster state and updated incrementally.
 
 use crate::raft::ring::Ring;
 use dray_model::places::Places;
@@ -7,28 +7,29 @@ use scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// An address, and the underlay address of the node that has it.
+/// An overlay IP address, and the underlay address of the node that hosts it.
 type Place = (Ipv4Addr, Ipv4Addr);
 
-/// Where every address is, as of one index of the log.
+/// The location of every overlay IP address as of one Raft log index.
 #[derive(Debug, Default)]
 pub(super) struct Map {
     index: u64,
     position: Option<LogPosition>,
-    /// The underlay address of the node that has each address.
+    /// Maps each overlay address to the underlay address of its node.
     nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// The place of each task and node when it was last looked at. Of an object that was removed the state no longer says it.
+    /// The last known location of each task and node. Needed for removed objects, which the state no longer
+    /// contains.
     places: BTreeMap<Change, Place>,
 }
 
 impl Map {
-    /// Where these addresses are.
+    /// Returns the locations of the given addresses.
     pub(super) fn look_up(&self, addresses: BTreeSet<Ipv4Addr>) -> Places {
         let nodes = addresses.into_iter().map(|address| (address, self.nodes.get(&address).copied()));
         Places { index: self.index, position: self.position, nodes: nodes.collect(), catalog: None }
     }
 
-    /// Takes in what the state has changed since the last time. Returns the addresses whose node is another one now.
+    /// Applies the state changes since the last call. Returns the addresses whose node has changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &Ring) -> BTreeSet<Ipv4Addr> {
         let changed = match ring.after(self.index) {
             Ok(changes) => changes.into_iter().cloned().collect(),
@@ -40,7 +41,7 @@ impl Map {
             match &change {
                 Change::Task(_) => {}
                 Change::Node(name) if self.places.get(&change) != place.as_ref() => {
-                    // Its tasks are wherever it is.
+                    // A node's tasks change location with the node.
                     present.extend(tasks_on(state, name).map(|task| (task.clone(), place_of(state, &task))));
                 }
                 Change::Node(_)
@@ -57,14 +58,15 @@ impl Map {
         self.replace(present)
     }
 
-    /// Every task and node that there is or was.
+    /// Returns every task and node that is in the state or still in this map.
     fn everything(&self, state: &State) -> BTreeSet<Change> {
         let tasks = state.tasks().keys().cloned().map(Change::Task);
         let nodes = state.nodes().keys().cloned().map(Change::Node);
         self.places.keys().cloned().chain(tasks).chain(nodes).collect()
     }
 
-    /// Replaces the places of some objects. An address may have passed from one of them to another, so all old places go first.
+    /// Updates the locations of some objects and returns the moved addresses. Removes all old locations
+    /// first, because an address may have passed from one object to another.
     fn replace(&mut self, present: BTreeMap<Change, Option<Place>>) -> BTreeSet<Ipv4Addr> {
         let mut before: BTreeMap<Ipv4Addr, Option<Ipv4Addr>> = BTreeMap::new();
         for object in present.keys() {
@@ -87,7 +89,7 @@ fn tasks_on<'a>(state: &'a State, node: &NodeName) -> impl Iterator<Item = Chang
     state.tasks_on(node).map(|task| Change::Task(task.id.clone()))
 }
 
-/// The place of a task or a node. A task that has ended, or that no node has, has none.
+/// Returns the location of a task or node. Stopped and unscheduled tasks have none.
 fn place_of(state: &State, object: &Change) -> Option<Place> {
     match object {
         Change::Task(id) => {

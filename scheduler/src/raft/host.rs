@@ -1,13 +1,12 @@
-//! The one thread that owns a replica, its log and its clock.
+//! The Raft host: the thread that owns a replica, its log and its clock.
 //!
 //! ```text
-//! inbox, links, clock --> replica --> effects: send early, persist, send, answer
+//! inbox, links, clock --> replica --> effects: send early, persist, send, respond
 //! ```
 //!
-//! A round takes everything that waits, so that one sync makes many commands
-//! durable. The replica is behind a lock only so that others can look at its
-//! state; a round that has to persist holds it until that is done, so that
-//! nobody ever sees what a crash could take back.
+//! Each iteration takes a batch of queued inputs, so that one fsync persists many commands. The replica is
+//! behind a lock only so that other threads can read its state. An iteration holds the lock until its writes
+//! are durable, so readers never see state that a crash could roll back.
 
 use super::log::{Log, LogError};
 use super::ring::Ring;
@@ -28,70 +27,70 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::MissedTickBehavior;
 
-/// Inputs that may wait.
+/// Capacity of the Raft host's input queue.
 const INBOX: usize = 8192;
-/// Inputs that one round takes at most.
+/// Maximum number of inputs processed per iteration of the host loop.
 const ROUND: usize = 1024;
 
-/// A command that was applied.
+/// The outcome of a command that was committed and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// What came of it.
+    /// The state machine's reply or rejection.
     pub result: Result<Reply, Refusal>,
-    /// Where in the log it is.
+    /// The command's index in the Raft log.
     pub index: u64,
 }
 
-/// Why a replica didn't serve a request.
+/// The reason why a Raft replica didn't serve a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotServed {
-    /// It doesn't lead, or not yet: certainly not done.
+    /// The replica is not the leader, or not ready to lead yet. The request had no effect.
     #[error("not the leader")]
     NotLeader,
-    /// It lost the leadership: perhaps done.
-    #[error("the leadership was lost before there was an answer")]
+    /// The replica lost leadership. The request may or may not have taken effect.
+    #[error("leadership was lost before the request completed")]
     Unknown,
-    /// Too much is under way: certainly not done.
-    #[error("too much is under way")]
+    /// Too many requests are in flight. The request had no effect.
+    #[error("too many requests in flight")]
     Overloaded,
-    /// The cluster isn't at the level that this needs: certainly not done.
-    #[error("this needs level {needs}, and the cluster is at level {level}")]
+    /// The request needs a newer cluster version, and had no effect.
+    #[error("requires cluster version {needs}, but the cluster is at version {level}")]
     Early {
-        /// What it needs.
+        /// The cluster version that the request requires.
         needs: Level,
-        /// The cluster's.
+        /// The current cluster version.
         level: Level,
     },
-    /// A defect.
+    /// The command failed to encode, which is a bug.
     #[error("{0}")]
     Malformed(String),
 }
 
-/// Where a replica stands.
+/// A replica's view of the Raft leadership and term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Who leads, as far as it knows.
+    /// The ID of the last known leader.
     pub leader: Option<u64>,
-    /// Whether it leads and has applied all that was committed before.
+    /// Whether this replica is the leader and has applied all previously committed entries.
     pub leads: bool,
-    /// Its term.
+    /// The current Raft term.
     pub term: u64,
 }
 
-/// Why the host, and with it the process, must stop.
+/// A fatal error that stops the Raft host and the scheduler process.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// The replica can't go on.
+    /// The replica hit a fatal error.
     #[error(transparent)]
     Replica(#[from] Fatal),
-    /// The disk can't be trusted.
-    #[error("make the log durable")]
+    /// Writing the Raft log or a snapshot failed.
+    #[error("failed to persist the Raft log")]
     Log(#[from] LogError),
-    /// The replica's data can't be trusted any more.
+    /// The replica's data can no longer be trusted and was quarantined.
     #[error(transparent)]
     Quarantined(LogError),
-    /// The thread can't be set up.
-    #[error("start the replica's thread")]
+    /// A thread or runtime for the replica failed to start.
+    #[error("failed to start the Raft replica thread")]
     Start(#[source] std::io::Error),
 }
 
@@ -103,14 +102,14 @@ enum Input {
     Found(Founding, oneshot::Sender<Result<(), StartError>>),
 }
 
-/// What others may look at.
+/// State shared between the host thread and its handles.
 struct Shared {
     replica: RwLock<(Replica, Ring)>,
     clock: Mutex<Clock>,
     started: Instant,
     standing: watch::Sender<Standing>,
     applied: watch::Sender<u64>,
-    /// Whom the entries concern that were applied since somebody asked.
+    /// The nodes affected by the entries applied since the last [`Handle::take_concerned`].
     concerned: Mutex<Concerned>,
 }
 
@@ -121,7 +120,7 @@ impl Shared {
     }
 }
 
-/// For asking a host. Cheap to clone.
+/// A handle for sending requests to the Raft host and reading its state. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     inbox: mpsc::Sender<Input>,
@@ -130,29 +129,29 @@ pub struct Handle {
 
 impl std::fmt::Debug for Handle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Handle").field("standing", &self.standing()).finish_non_exhaustive()
+        f.debug_struct("RaftHandle").field("status", &self.standing()).finish_non_exhaustive()
     }
 }
 
-/// What a host works with.
+/// The components that a Raft host is started with.
 pub struct Parts {
-    /// The replica, begun with what the log held.
+    /// The replica, initialized from the recovered log.
     pub replica: Replica,
-    /// The log.
+    /// The durable Raft log.
     pub log: Log,
-    /// The links to the others.
+    /// The transport to the other schedulers.
     pub transport: Transport,
-    /// What becomes of those.
+    /// Delivery events from the transport.
     pub links: mpsc::UnboundedReceiver<LinkEvent>,
-    /// The length of a tick.
+    /// The Raft tick interval.
     pub tick: Duration,
 }
 
-/// Starts a host in a thread of its own. The receiver hears why it ended;
-/// nothing is heard when the last handle was dropped.
+/// Starts a Raft host on its own thread. The returned receiver gets the host's fatal error, or nothing if the
+/// host stops because the last handle was dropped.
 ///
 /// # Errors
-/// There is no thread to be had.
+/// Fails if the thread or its runtime can't be created.
 pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), HostError> {
     let applied = parts.replica.state().applied();
     let (inbox, inputs) = mpsc::channel(INBOX);
@@ -180,7 +179,7 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
     let (failed, failure) = oneshot::channel();
     let run = move || {
         if let Err(error) = runtime.block_on(host.run(inputs, parts.links, drafted, parts.tick)) {
-            // Whoever started it may be gone; then nobody has to know.
+            // Ignore a dropped receiver: nobody is left to report to.
             let _ = failed.send(host.quarantine_for(error));
         }
     };
@@ -189,93 +188,93 @@ pub fn start(parts: Parts) -> Result<(Handle, oneshot::Receiver<HostError>), Hos
 }
 
 impl Handle {
-    /// Puts a command into the log, stamped with a leader's time, and waits for
-    /// what comes of it.
+    /// Proposes a command, stamped with the leader's clock, and waits until the command is applied.
     ///
     /// # Errors
-    /// Says whether it was certainly not done.
+    /// [`NotServed::Unknown`] means that the command may have been applied.
     pub async fn propose(&self, command: Command) -> Result<Applied, NotServed> {
         let (answer, answered) = oneshot::channel();
         self.inbox.send(Input::Propose(command.into(), answer)).await.map_err(|_| NotServed::NotLeader)?;
         answered.await.unwrap_or(Err(NotServed::Unknown))
     }
 
-    /// Confirms that this replica leads, at some time after this was called.
-    /// Whoever has applied the index sees all that was acknowledged before.
+    /// Confirms this replica's leadership with a quorum and returns the read index. A reader that has applied
+    /// the index sees all writes acknowledged before the call.
     ///
     /// # Errors
-    /// It doesn't.
+    /// Fails if this replica is not the leader.
     pub async fn read_index(&self) -> Result<u64, NotServed> {
         let (answer, answered) = oneshot::channel();
         self.inbox.send(Input::Read(answer)).await.map_err(|_| NotServed::NotLeader)?;
         answered.await.unwrap_or(Err(NotServed::Unknown))
     }
 
-    /// Hands a message from another voter over.
+    /// Delivers a Raft message from another voter to the replica.
     pub async fn step(&self, message: Vec<u8>) {
-        // A host that has ended needs no messages.
+        // Drop the message if the host has stopped.
         let _ = self.inbox.send(Input::Step(message)).await;
     }
 
-    /// Makes an empty replica a voter of a new cluster, durably. `None`: the host has ended.
+    /// Durably initializes an empty replica as a voter of a new cluster. Returns `None` if the host has
+    /// stopped.
     pub async fn found(&self, founding: Founding) -> Option<Result<(), StartError>> {
         let (answer, answered) = oneshot::channel();
         self.inbox.send(Input::Found(founding, answer)).await.ok()?;
         answered.await.ok()
     }
 
-    /// How the replica was set up.
+    /// Returns the replica's configuration.
     pub fn config(&self) -> replica::Config {
         self.shared.replica.read().0.config().clone()
     }
 
-    /// The cluster that this scheduler belongs to; `None` if its data directory is empty.
+    /// Returns the ID of this scheduler's cluster, or `None` if its data directory is empty.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.view(|state| state.identity().cluster())
     }
 
-    /// Asks for the leadership to go to another voter.
+    /// Requests a leadership transfer to another voter.
     pub async fn transfer_leader(&self, to: u64) {
         let _ = self.inbox.send(Input::Transfer(to)).await;
     }
 
-    /// A leader's time, of which `state` is a part.
+    /// Returns the leader's clock in milliseconds, which is never earlier than the clock in `state`.
     pub fn now_ms(&self, state: &State) -> u64 {
         self.shared.now_ms(state)
     }
 
-    /// Looks at the state. Keep it short: it holds up the log.
+    /// Reads the local state under a lock. Keep `look` short: it blocks the Raft host.
     pub fn view<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(self.shared.replica.read().0.state())
     }
 
-    /// Looks at the state and the last changes.
+    /// Reads the local state and the ring of recent changes under one lock.
     pub fn view_with_ring<T>(&self, look: impl FnOnce(&State, &Ring) -> T) -> T {
         let shared = self.shared.replica.read();
         look(shared.0.state(), &shared.1)
     }
 
-    /// Where the replica stands.
+    /// Returns the replica's current Raft status.
     pub fn standing(&self) -> Standing {
         *self.shared.standing.borrow()
     }
 
-    /// Hears of every change of where the replica stands.
+    /// Subscribes to changes of the replica's Raft status.
     pub fn subscribe_standing(&self) -> watch::Receiver<Standing> {
         self.shared.standing.subscribe()
     }
 
-    /// Hears of every entry that is applied.
+    /// Subscribes to the index of the last applied entry.
     pub fn subscribe_applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
     }
 
-    /// Whom the entries concern that were applied since the last call.
+    /// Takes the set of nodes affected by the entries applied since the last call.
     pub fn take_concerned(&self) -> Concerned {
         std::mem::take(&mut *self.shared.concerned.lock())
     }
 
-    /// Returns once an entry has been applied here.
+    /// Waits until this replica has applied the entry at `index`.
     pub async fn wait_applied(&self, index: u64) {
         let mut applied = self.shared.applied.subscribe();
         // The sender lives as long as this handle.
@@ -283,7 +282,7 @@ impl Handle {
     }
 }
 
-/// A snapshot that was written down in another thread.
+/// The result of writing a snapshot on the snapshot thread.
 type Drafted = Result<(Finished, Staged), HostError>;
 
 struct Host {
@@ -293,9 +292,9 @@ struct Host {
     transport: Transport,
     proposals: HashMap<Ticket, oneshot::Sender<Result<Applied, NotServed>>>,
     reads: HashMap<Ticket, Vec<oneshot::Sender<Result<u64, NotServed>>>>,
-    /// Callers of [`Handle::found`] who wait until it is durable.
+    /// Callers of [`Handle::found`] that are waiting for the bootstrap to be persisted.
     founded: Vec<oneshot::Sender<Result<(), StartError>>>,
-    /// The last foreign cluster that the log has warned of.
+    /// The last foreign cluster ID that a warning was logged for.
     other_cluster: Option<ClusterId>,
 }
 
@@ -308,12 +307,13 @@ impl Host {
         tick: Duration,
     ) -> Result<(), HostError> {
         let mut clock = tokio::time::interval(tick);
-        // Ticks missed in a pause say nothing about the others: no election for them.
+        // Don't catch up on missed ticks: a local stall says nothing about the peers and must not trigger an
+        // election.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut round = Vec::with_capacity(ROUND);
         let mut has_more = false;
         loop {
-            // Each arm only waits, or takes all it returns: cancelling loses nothing.
+            // Cancel safe: each arm either only waits, or returns everything that it takes.
             tokio::select! {
                 taken = inputs.recv_many(&mut round, ROUND) => match taken {
                     0 => return Ok(()),
@@ -322,7 +322,8 @@ impl Host {
                 Some(draft) = drafted.recv() => self.finish_snapshot(draft?)?,
                 Some(event) = links.recv() => note(&mut self.shared.replica.write().0, event),
                 _ = clock.tick() => self.shared.replica.write().0.tick(),
-                // The clock and the others' messages are looked at between two turns, or they would miss a busy leader's heartbeats.
+                // Yield between turns to process ticks and peer messages. Otherwise followers would miss a
+                // busy leader's heartbeats.
                 () = yield_now(), if has_more => {}
             }
             let effects = self.turn()?;
@@ -364,7 +365,7 @@ impl Host {
                 self.other_cluster = Some(theirs);
                 tracing::warn!("{error}; see docs/recovery.md");
             }
-            Err(error) => tracing::debug!(%error, "a message from another scheduler is of no use"),
+            Err(error) => tracing::debug!(%error, "ignoring Raft message from another scheduler"),
         }
     }
 
@@ -387,12 +388,12 @@ impl Host {
             Ok(ticket) => {
                 self.proposals.insert(ticket, answer);
             }
-            // Nobody may be waiting any more, here and below; that is fine.
+            // Here and below, the caller may have stopped waiting, which is harmless.
             Err(refused) => drop(answer.send(Err(not_served(refused)))),
         }
     }
 
-    /// One round to the others confirms the leadership for all readers.
+    /// Requests one read index for all `readers`, so that they share one quorum round trip.
     fn read(&mut self, replica: &mut Replica, readers: Vec<oneshot::Sender<Result<u64, NotServed>>>) {
         match replica.read_index() {
             Ok(ticket) => {
@@ -407,8 +408,8 @@ impl Host {
         }
     }
 
-    /// Lets the replica work, makes durable what has to be, and sends. Until
-    /// then nobody sees the state that follows from it.
+    /// Processes the replica's pending effects: persists state and sends messages. Holds the lock throughout,
+    /// so readers never see unpersisted state.
     fn turn(&mut self) -> Result<Option<Effects>, HostError> {
         let parts = self.shared.clone();
         let shared = &mut *parts.replica.write();
@@ -417,7 +418,7 @@ impl Host {
         if !effects.persist.is_empty() {
             self.log.save(std::mem::take(&mut effects.persist))?;
         }
-        // After the save, which may remove all other snapshot files.
+        // This must follow the save, which may remove all other snapshot files.
         if let Some(draft) = effects.draft.take() {
             self.write_down(draft)?;
         }
@@ -433,7 +434,7 @@ impl Host {
         Ok(Some(effects))
     }
 
-    /// Has another thread write a snapshot: meanwhile the log goes on, and nobody misses a heartbeat.
+    /// Writes a snapshot on a separate thread, so that appends and heartbeats continue meanwhile.
     fn write_down(&self, draft: Draft) -> Result<(), HostError> {
         let (directory, drafts) = (self.log.directory().to_owned(), self.drafts.clone());
         let write = move || {
@@ -442,7 +443,7 @@ impl Host {
                 let staged = Staged::write(&directory, &finished.bytes).map_err(LogError::from)?;
                 Ok((finished, staged))
             };
-            // A host that has ended needs no snapshot.
+            // Drop the snapshot if the host has stopped.
             let _ = drafts.blocking_send(written());
         };
         std::thread::Builder::new().name("snapshot".into()).spawn(write).map_err(HostError::Start)?;

@@ -1,5 +1,4 @@
-//! What a replica must not forget: entries, the hard state and a snapshot, all
-//! of them opaque here.
+//! Durable Raft storage: log entries, the hard state and a snapshot, all treated as opaque bytes.
 //!
 //! ```text
 //! DIR/lock             held while the directory is open
@@ -8,9 +7,9 @@
 //! DIR/quarantine       why this log must not be used; only an operator removes it
 //! ```
 //!
-//! Order of compaction: the new snapshot is on the disk, then a new `raft.log`
-//! that names it takes the old one's place, then the old snapshot goes. A
-//! crash in between leaves a file too many, which the next opening removes.
+//! Compaction persists the new snapshot, atomically replaces `raft.log` with one that references that
+//! snapshot, and then deletes the old snapshot. A crash in between leaves an extra file, which the next open
+//! removes.
 
 use super::snapshot_file::{self, SnapshotError, Staged};
 use super::wal::{Opened, Wal, WalError, io_error, sync_directory_of};
@@ -23,83 +22,78 @@ use std::sync::Arc;
 
 const QUARANTINE_FILE: &str = "quarantine";
 
-/// An open directory.
+/// The durable Raft log in an open, locked data directory.
 #[derive(Debug)]
 pub struct Log {
     directory: PathBuf,
     wal: Wal,
     kept: Kept,
-    /// A snapshot that was written beforehand.
+    /// A snapshot that was already written to a temporary file.
     staged: Option<Staged>,
-    /// Held, not read.
+    /// Holds the directory lock while the log is open.
     _lock: File,
 }
 
-/// What the files hold, for the next compaction.
+/// An in-memory copy of the log's contents, used to rewrite the WAL during compaction.
 #[derive(Debug, Default)]
 struct Kept {
-    /// The number of the snapshot's file; zero before the first.
+    /// The snapshot file's sequence number, or zero if there is no snapshot yet.
     snapshot: u64,
     hard_state: Option<Vec<u8>>,
     entries: VecDeque<LogEntry>,
 }
 
-/// Why the log can't be opened or written. The process has to end then: what
-/// it told others may not be on its disk.
+/// An error opening or writing the Raft log. Always fatal, because data already acknowledged to peers may not
+/// be on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The file of entries.
+    /// An error in the write-ahead log file.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The snapshot.
+    /// An error in a snapshot file.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// Two schedulers with one directory.
+    /// Another scheduler process holds the lock on the data directory.
     #[error("{path} is in use by another process")]
     InUse {
-        /// The lock.
         path: PathBuf,
     },
-    /// A part of the data directory was removed, or a copy of it was interrupted.
+    /// A snapshot exists without `raft.log`: the data directory was partly deleted or incompletely copied.
     #[error("{path} is missing, although {snapshot} exists. Nothing was changed; see docs/recovery.md")]
     Incomplete {
-        /// The file of entries.
+        /// Path of the missing WAL file.
         path: PathBuf,
-        /// A snapshot.
         snapshot: PathBuf,
     },
-    /// An earlier process found that this log can't be trusted.
+    /// An earlier scheduler process found that this log can't be trusted.
     #[error(
         "this scheduler is quarantined ({path}): {reason}. Containers keep running; see \"Replace a scheduler's data\" in \
          docs/recovery.md"
     )]
     Quarantined {
-        /// The file with the reason.
+        /// Path of the quarantine marker file, which contains the reason.
         path: PathBuf,
-        /// Its contents.
         reason: String,
     },
-    /// An intact record that makes no sense; a defect, or another version.
+    /// A record has a valid checksum but invalid contents, due to a bug or a different release.
     #[error("record {record} of {path} {problem}")]
     Record {
-        /// The file.
         path: PathBuf,
-        /// Its number.
+        /// Zero-based position of the record in the WAL.
         record: usize,
-        /// What is wrong with it.
         problem: String,
     },
 }
 
-/// One durable write.
+/// One atomic write to the WAL.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
-    /// First record only: the number of the snapshot's file, or zero.
+    /// The snapshot file's sequence number, or zero. Only set in the WAL's first record.
     #[prost(uint64, tag = "1")]
     snapshot: u64,
     #[prost(bytes = "vec", optional, tag = "2")]
     hard_state: Option<Vec<u8>>,
-    /// Replace those of the same and higher indices.
+    /// Entries that overwrite any existing entries with the same or a higher index.
     #[prost(message, repeated, tag = "3")]
     entries: Vec<EntryRecord>,
 }
@@ -113,11 +107,10 @@ struct EntryRecord {
 }
 
 impl Log {
-    /// Opens a directory, which exists, and reads what it holds; nothing at
-    /// first.
+    /// Opens the log in an existing directory and recovers its contents, which are empty on first start.
     ///
     /// # Errors
-    /// The directory is in use, or holds something that can't be trusted.
+    /// Fails if the directory is locked, quarantined, incomplete or corrupt.
     pub fn open(directory: &Path) -> Result<(Log, Recovered), LogError> {
         let lock = lock(directory)?;
         check_quarantine(directory)?;
@@ -125,7 +118,7 @@ impl Log {
         let (wal, kept) = if path.exists() {
             let Opened { wal, payloads, torn } = Wal::open(&path)?;
             if torn {
-                tracing::warn!(path = %path.display(), "cut off an interrupted write at the end of the log");
+                tracing::warn!(path = %path.display(), "truncated a torn write at the end of the Raft log");
             }
             (wal, replay(&path, &payloads)?)
         } else if let Some(snapshot) =
@@ -141,12 +134,13 @@ impl Log {
             entries: kept.entries.iter().map(|entry| entry.bytes.clone()).collect(),
             hard_state: kept.hard_state.clone(),
         };
-        // Only now is it certain that they aren't needed.
+        // Remove other snapshots only after the referenced one was read successfully.
         snapshot_file::remove_others(directory, kept.snapshot)?;
         Ok((Log { directory: directory.into(), wal, kept, staged: None, _lock: lock }, recovered))
     }
 
-    /// Keeps later processes from using this log. Returns the error with which they refuse.
+    /// Quarantines the log so that later processes refuse to open it. Returns the error that they will
+    /// report.
     pub fn quarantine(&self, reason: String) -> LogError {
         let path = self.directory.join(QUARANTINE_FILE);
         let written = std::fs::write(&path, &reason).and_then(|()| File::open(&path)?.sync_all());
@@ -160,21 +154,20 @@ impl Log {
         LogError::Quarantined { path, reason }
     }
 
-    /// Where snapshots are written beforehand.
+    /// Returns the data directory, where snapshots are staged.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Takes a snapshot that was written beforehand: if it is the next to be stored, that is done quickly.
+    /// Registers a staged snapshot, so that saving the same snapshot later needs only a rename.
     pub fn take_staged(&mut self, staged: Staged) {
         self.staged = Some(staged);
     }
 
-    /// Stores; all of it is on the disk when this returns, or after a crash
-    /// all of it or none.
+    /// Persists the changes atomically. They are durable when this returns.
     ///
     /// # Errors
-    /// Nothing is known of what was to be written.
+    /// After an error, the changes may or may not be on disk.
     pub fn save(&mut self, persist: Persist) -> Result<(), LogError> {
         if persist.clear_entries {
             self.kept.entries.clear();
@@ -215,7 +208,7 @@ impl Log {
 }
 
 impl Kept {
-    /// Adds entries in place of those of the same and higher indices.
+    /// Appends entries, replacing existing entries with the same or a higher index.
     fn extend(&mut self, entries: Vec<LogEntry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let kept = self.entries.partition_point(|entry| entry.index < first);
@@ -229,7 +222,7 @@ fn encode(snapshot: u64, hard_state: Option<Vec<u8>>, entries: &[LogEntry]) -> V
     let entries = entries.map(|e| EntryRecord { index: e.index, bytes: e.bytes.clone() }).collect();
     let mut bytes = Record { snapshot, hard_state, entries }.encode_to_vec();
     if bytes.is_empty() {
-        // A frame is never empty: field 1 with its default value, spelt out.
+        // A WAL frame must not be empty, so encode field 1 explicitly with its default value.
         bytes.extend([0x08, 0x00]);
     }
     bytes
@@ -268,7 +261,7 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<Kept, LogError> {
         let entries = record.entries.into_iter();
         kept.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
         if let Some((before, after)) = gap(&kept.entries) {
-            return Err(bad(number, format!("has entry {after}, but the one before it is {before}")));
+            return Err(bad(number, format!("has a gap: entry {after} follows entry {before}")));
         }
     }
     if payloads.is_empty() {
@@ -372,7 +365,7 @@ mod tests {
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&path, bytes).unwrap();
         let error = Log::open(directory.path()).unwrap_err().to_string();
-        assert!(error.contains("snapshot-1 is damaged"), "{error}");
+        assert!(error.contains("snapshot-1 is corrupt"), "{error}");
     }
 
     #[test]

@@ -1,34 +1,34 @@
-//! The last changes, so that a watch can go on where it was.
+//! A ring buffer of recent state changes, so that a watch can resume from a log index.
 
 use scheduler_core::Change;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Most changes that are kept.
+/// Maximum number of changes retained in the ring buffer.
 const KEPT: usize = 100_000;
 
-/// Which objects changed at which index, oldest first.
+/// A ring buffer of which objects changed at which log index, oldest first.
 #[derive(Debug, Default)]
 pub struct Ring {
-    /// Nothing is known of changes up to and including this index.
+    /// Changes up to and including this index are no longer available.
     floor: u64,
     changes: VecDeque<(u64, Change)>,
 }
 
-/// A watch asks for changes that are no longer known.
+/// A watch requested changes that are no longer in the ring buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("changes before index {floor} are no longer known; list everything again and watch from there")]
+#[error("changes before index {floor} have been compacted; list again and watch from the returned index")]
 pub struct Compacted {
-    /// The first index from which a watch can go on.
+    /// The oldest index from which a watch can resume.
     pub floor: u64,
 }
 
 impl Ring {
-    /// Nothing is known of what happened up to `floor`.
+    /// Creates an empty ring that covers the changes after index `floor`.
     pub fn new(floor: u64) -> Ring {
         Ring { floor, changes: VecDeque::new() }
     }
 
-    /// Notes what one entry changed.
+    /// Records the changes made by the log entry at `index`.
     pub fn push(&mut self, index: u64, changes: impl IntoIterator<Item = Change>) {
         self.changes.extend(changes.into_iter().map(|change| (index, change)));
         while self.changes.len() > KEPT {
@@ -38,10 +38,10 @@ impl Ring {
         }
     }
 
-    /// Everything that changed after an index, each object once.
+    /// Returns the objects that changed after `index`, without duplicates.
     ///
     /// # Errors
-    /// That was too long ago.
+    /// Fails if changes after `index` have already been evicted.
     pub fn after(&self, index: u64) -> Result<BTreeSet<&Change>, Compacted> {
         if index < self.floor {
             return Err(Compacted { floor: self.floor });

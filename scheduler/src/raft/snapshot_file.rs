@@ -1,4 +1,4 @@
-//! One snapshot in one file, which appears whole or not at all.
+//! Raft snapshot files, each written atomically.
 
 use super::wal::{WalError, io_error, sync_directory_of};
 use std::fs::File;
@@ -9,18 +9,17 @@ use std::sync::Arc;
 const MAGIC: [u8; 8] = *b"DRAYSNP1";
 const PREFIX: &str = "snapshot-";
 
-/// A snapshot that can't be used.
+/// An error reading or writing a snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The operating system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] WalError),
-    /// It isn't what was written.
-    #[error("{path} is damaged: {problem}. Bring the file back from a copy, or replace this scheduler")]
+    /// The snapshot file is corrupt.
+    #[error("{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler")]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// How we know.
+        /// The integrity check that failed.
         problem: String,
     },
 }
@@ -29,7 +28,7 @@ fn path_of(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{PREFIX}{number}"))
 }
 
-/// A snapshot on the disk that has no number yet.
+/// A snapshot written to a temporary file, which has no sequence number yet.
 #[derive(Debug)]
 pub struct Staged {
     path: PathBuf,
@@ -37,10 +36,8 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// Writes a snapshot; it is on the disk when this returns. That may take long, and needn't be done by who owns the log.
-    ///
-    /// # Errors
-    /// Names the file.
+    /// Compresses a snapshot and syncs it to a temporary file. This can be slow, and may run on another
+    /// thread than the log's owner.
     pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<Staged, SnapshotError> {
         let path = directory.join(format!("{PREFIX}{:08x}.new", crc32fast::hash(snapshot)));
         let packed =
@@ -56,26 +53,21 @@ impl Staged {
         Ok(Staged { path, snapshot: snapshot.clone() })
     }
 
-    /// Whether this is that snapshot, and not just an equal one.
+    /// Returns whether this file was written from the same `Arc` as `snapshot`. Equal contents are not
+    /// enough.
     pub fn is_of(&self, snapshot: &Arc<Vec<u8>>) -> bool {
         Arc::ptr_eq(&self.snapshot, snapshot)
     }
 
-    /// Gives it its number, for good.
-    ///
-    /// # Errors
-    /// Names the file.
+    /// Durably renames the staged file to its final name with sequence number `number`.
     pub fn name(self, directory: &Path, number: u64) -> Result<(), SnapshotError> {
         let path = path_of(directory, number);
-        std::fs::rename(&self.path, &path).map_err(|cause| io_error("name", &path, cause))?;
+        std::fs::rename(&self.path, &path).map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
         Ok(sync_directory_of(&path)?)
     }
 }
 
-/// Reads the snapshot with a number.
-///
-/// # Errors
-/// Names the file, and what is wrong with it.
+/// Reads, verifies and decompresses the snapshot with sequence number `number`.
 pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, SnapshotError> {
     let path = path_of(directory, number);
     let bytes = std::fs::read(&path).map_err(|cause| io_error("read", &path, cause))?;
@@ -83,18 +75,15 @@ pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, SnapshotError> {
 }
 
 fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let rest = bytes.strip_prefix(&MAGIC).ok_or("it doesn't begin like a snapshot")?;
-    let (crc, packed) = rest.split_first_chunk::<4>().ok_or("it is too short")?;
+    let rest = bytes.strip_prefix(&MAGIC).ok_or("invalid magic number")?;
+    let (crc, packed) = rest.split_first_chunk::<4>().ok_or("truncated header")?;
     if crc32fast::hash(packed) != u32::from_le_bytes(*crc) {
-        return Err("its checksum is wrong".into());
+        return Err("checksum mismatch".into());
     }
     zstd::decode_all(packed).map_err(|e| e.to_string())
 }
 
-/// Removes every snapshot but the one with a number.
-///
-/// # Errors
-/// Names the file or directory.
+/// Removes all snapshot files except the one with sequence number `number`.
 pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError> {
     let kept = path_of(directory, number);
     for path in list(directory)?.into_iter().filter(|path| *path != kept) {
@@ -103,10 +92,7 @@ pub fn remove_others(directory: &Path, number: u64) -> Result<(), SnapshotError>
     Ok(())
 }
 
-/// All snapshot files, those without a number included.
-///
-/// # Errors
-/// Names the directory.
+/// Lists all snapshot files, including staged ones.
 pub fn list(directory: &Path) -> Result<Vec<PathBuf>, SnapshotError> {
     let list =
         || std::fs::read_dir(directory)?.map(|item| Ok(item?.path())).collect::<std::io::Result<Vec<_>>>();

@@ -1,12 +1,12 @@
-//! The links to the other schedulers: one stream of frames per peer.
+//! The Raft transport: one gRPC stream of frames per peer scheduler.
 //!
 //! ```text
 //! waiting --a frame--> connected --broken--> waiting (after a pause, the queue dropped)
 //! ```
 //!
-//! Raft repeats what is lost, so a full queue drops and a broken link forgets;
-//! both are reported, so that Raft probes that peer instead of streaming to it.
-//! Never waits on behalf of the caller, never looks into a frame.
+//! Raft retransmits lost messages, so frames are dropped when a queue is full or a link breaks. Both cases
+//! are reported, so that Raft probes the peer instead of streaming to it. The transport never blocks the
+//! caller and never inspects a frame.
 
 use dray_proto::v1::RaftFrame;
 use dray_proto::v1::raft_client::RaftClient;
@@ -16,45 +16,45 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-/// Frames that may wait for one peer.
+/// Maximum number of frames queued per peer.
 const QUEUE: usize = 1024;
-/// Frames that may wait in one stream; few, for what is in there is lost with it.
+/// Maximum number of frames buffered in a stream. Kept small, because they are lost when the stream breaks.
 const IN_FLIGHT: usize = 64;
-/// Between two attempts to reach a peer.
+/// Delay between attempts to connect to a peer.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Largest frame; a snapshot is one.
+/// Maximum size of a Raft frame. A whole snapshot must fit into one frame.
 pub const FRAME_MAX: usize = 512 << 20;
 
-/// What became of the link to a peer.
+/// A delivery event on the link to a peer, with the peer's Raft ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkEvent {
-    /// Frames to it were lost.
+    /// Frames to the peer were dropped.
     Unreachable(u64),
     /// A snapshot was handed to the network.
     SnapshotSent(u64),
-    /// A snapshot was lost.
+    /// A snapshot was dropped before it was sent.
     SnapshotLost(u64),
 }
 
-/// One message to a peer.
+/// A Raft message to send to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing {
-    /// The peer.
+    /// The peer's Raft ID.
     pub to: u64,
-    /// A Raft message.
+    /// The encoded Raft message.
     pub bytes: Vec<u8>,
-    /// Whether the fate of it has to be reported.
+    /// Whether the message is a snapshot, whose delivery or loss must be reported to Raft.
     pub is_snapshot: bool,
 }
 
-/// The links to all peers. Dropping it ends them.
+/// The links to all Raft peers. Dropping the transport closes them.
 #[derive(Debug)]
 pub struct Transport {
     queues: BTreeMap<u64, mpsc::Sender<Outgoing>>,
 }
 
 impl Transport {
-    /// Starts one link per channel; each tells `events` what became of it.
+    /// Starts one link per channel. Each link reports delivery events to `events`.
     pub fn start(channels: BTreeMap<u64, Channel>, events: mpsc::UnboundedSender<LinkEvent>) -> Transport {
         let link = |(id, channel)| {
             let (queue, frames) = mpsc::channel(QUEUE);
@@ -64,7 +64,7 @@ impl Transport {
         Transport { queues: channels.into_iter().map(link).collect() }
     }
 
-    /// Hands a message to its link. Says what is lost at once.
+    /// Queues a message for its peer. Returns an event if the message was dropped immediately.
     pub fn send(&self, message: Outgoing) -> Option<LinkEvent> {
         let (to, is_snapshot) = (message.to, message.is_snapshot);
         match self.queues.get(&to)?.try_send(message) {
@@ -92,7 +92,7 @@ impl Link {
         }
     }
 
-    /// Sends frames until the stream breaks or this scheduler ends.
+    /// Sends frames until the stream breaks or this scheduler shuts down.
     async fn stream(&mut self, first: Outgoing) {
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
         let mut client = RaftClient::new(self.channel.clone()).max_encoding_message_size(FRAME_MAX);
@@ -103,11 +103,11 @@ impl Link {
                 break;
             }
             next = tokio::select! {
-                // Cancelling a receive loses nothing.
+                // Receiving is cancel safe.
                 frame = self.frames.recv() => frame,
-                // The call's end is the end of this loop, however it ended.
+                // The loop ends with the RPC, whatever the RPC's result.
                 ended = &mut call => {
-                    tracing::debug!(peer = self.id, ?ended, "link ended");
+                    tracing::debug!(peer = self.id, ?ended, "Raft stream closed");
                     return;
                 }
             };
@@ -133,7 +133,7 @@ impl Link {
     }
 
     fn report(&self, event: LinkEvent) {
-        // Nobody listens once this scheduler ends.
+        // The receiver is gone once this scheduler shuts down.
         let _ = self.events.send(event);
     }
 }

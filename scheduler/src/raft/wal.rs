@@ -1,17 +1,16 @@
-//! A file of checksummed frames, each of them durable before the next.
+//! The write-ahead log (WAL): a file of checksummed frames, each synced before the next is written.
 //!
 //! ```text
 //! file  = magic (8) frame* zeros
 //! frame = sequence (8) length (4) crc32 (4) payload     integers are little endian
 //! ```
 //!
-//! Exactly one frame is in flight at a time: [`Wal::append`] returns once it is
-//! on the disk. So an interrupted write can only damage the last frame, and a
-//! damaged frame with an intact later one after it was damaged by the disk:
-//! then something acknowledged is gone and [`Wal::open`] refuses.
+//! [`Wal::append`] returns only after its frame is on disk, so a torn write can affect only the last frame. A
+//! corrupt frame followed by an intact one means that the disk lost acknowledged data, and [`Wal::open`]
+//! fails.
 //!
-//! Space is filled with zeros ahead of the frames, so that a sync needn't
-//! write the file system's metadata, too.
+//! Space ahead of the frames is preallocated with zeros, so that a sync doesn't also have to write file
+//! system metadata.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -20,88 +19,77 @@ use std::path::{Path, PathBuf};
 
 const MAGIC: [u8; 8] = *b"DRAYWAL2";
 const HEADER: usize = 16;
-/// How much is filled with zeros at a time. Little in tests, which make many
-/// files.
+/// Number of bytes preallocated at a time. Small in tests, which create many files.
 const RESERVE: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
-/// An open file of frames.
+/// An open write-ahead log file.
 #[derive(Debug)]
 pub struct Wal {
     file: File,
     path: PathBuf,
-    /// Where the next frame goes.
+    /// File offset of the next frame.
     end: u64,
-    /// Up to where the file is filled.
+    /// File offset up to which space is preallocated.
     filled: u64,
     sequence: u64,
     buffer: Vec<u8>,
 }
 
-/// A log file that can't be used.
+/// An error reading or writing the WAL file.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// The operating system refused.
-    #[error("{doing} {path}")]
+    /// A file system operation failed.
+    #[error("failed to {doing} {path}")]
     Io {
-        /// What we were doing.
+        /// The operation that failed, as a verb.
         doing: &'static str,
-        /// To which file.
         path: PathBuf,
-        /// Why not.
         #[source]
         cause: io::Error,
     },
-    /// It is another kind of file.
+    /// The file doesn't start with the expected magic number.
     #[error(
-        "{path} has the format {found:?}, and this scheduler reads only {:?}: run the release that wrote it, or choose another \
-         data_dir. Nothing was changed",
+        "{path} has the unsupported format {found:?} (expected {:?}); run the release that wrote it, or choose another \
+        data_dir. Nothing was changed",
         String::from_utf8_lossy(&MAGIC)
     )]
     Foreign {
-        /// The file.
         path: PathBuf,
-        /// Its first bytes.
+        /// The file's first bytes.
         found: String,
     },
-    /// Something acknowledged is gone.
+    /// A frame before the last is corrupt, so acknowledged writes are lost.
     #[error(
-        "{path} is damaged at byte {offset}: frame {sequence} fails its checksum although later ones are \
-         intact, so acknowledged writes are gone. Bring the file back from a copy, or replace this scheduler"
+        "{path} is corrupt at byte {offset}: frame {sequence} fails its checksum although later frames are \
+        intact, so acknowledged writes are lost; restore the file from a backup, or replace this scheduler"
     )]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// Where the damaged frame begins.
+        /// Byte offset of the corrupt frame.
         offset: u64,
-        /// Its number.
+        /// Sequence number of the corrupt frame.
         sequence: u64,
     },
     /// A frame is larger than the format allows.
     #[error("a record of {bytes} bytes is too large for {path}")]
     TooLarge {
-        /// The file.
         path: PathBuf,
-        /// The record's size.
         bytes: usize,
     },
 }
 
-/// What was read from a file of frames.
+/// The result of [`Wal::open`].
 pub struct Opened {
-    /// The file, ready for the next frame.
+    /// The WAL, ready for appending.
     pub wal: Wal,
     /// Every intact frame's payload, in order.
     pub payloads: Vec<Vec<u8>>,
-    /// Whether an interrupted write was cut off.
+    /// Whether a torn write at the end of the file was truncated.
     pub torn: bool,
 }
 
 impl Wal {
-    /// Makes a new file at `path` that holds one frame. The file appears
-    /// whole or not at all, in place of what was there before.
-    ///
-    /// # Errors
-    /// Names the file.
+    /// Atomically creates or replaces the WAL at `path`, with `first` as its only frame.
     pub fn create(path: &Path, first: &[u8]) -> Result<Wal, WalError> {
         let new = path.with_extension("new");
         let open = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new);
@@ -109,16 +97,16 @@ impl Wal {
         let mut wal = Wal { file, path: new.clone(), end: 0, filled: 0, sequence: 0, buffer: Vec::new() };
         wal.write(&MAGIC)?;
         wal.append(first)?;
-        std::fs::rename(&new, path).map_err(|cause| io_error("rename to", path, cause))?;
+        std::fs::rename(&new, path).map_err(|cause| io_error("rename the new WAL to", path, cause))?;
         sync_directory_of(path)?;
         wal.path = path.into();
         Ok(wal)
     }
 
-    /// Reads every frame and cuts an interrupted write off.
+    /// Opens a WAL, reads all frames, and truncates a torn write at the end.
     ///
     /// # Errors
-    /// The file can't be read, is another kind of file, or is damaged.
+    /// Fails if the file is unreadable, has an unsupported format, or is corrupt.
     pub fn open(path: &Path) -> Result<Opened, WalError> {
         let bytes = std::fs::read(path).map_err(|cause| io_error("read", path, cause))?;
         if bytes.get(..MAGIC.len()) != Some(&MAGIC) {
@@ -146,11 +134,11 @@ impl Wal {
         Ok(Opened { wal, payloads: scan.payloads, torn })
     }
 
-    /// Appends one frame; it is on the disk when this returns.
+    /// Appends one frame and syncs it to disk.
     ///
     /// # Errors
-    /// Nothing is known of the frame then: the caller must stop, because a
-    /// failed sync is not to be repeated (the kernel may have dropped pages).
+    /// After an error the frame may or may not be on disk, and the caller must stop. A failed fsync must not
+    /// be retried, because the kernel may have dropped the dirty pages.
     pub fn append(&mut self, payload: &[u8]) -> Result<(), WalError> {
         let mut frame = std::mem::take(&mut self.buffer);
         frame.clear();
@@ -165,7 +153,7 @@ impl Wal {
         Ok(())
     }
 
-    /// How many bytes the frames take.
+    /// Returns the used size of the file, excluding preallocated space.
     pub fn len_bytes(&self) -> u64 {
         self.end
     }
@@ -200,10 +188,7 @@ impl Wal {
     }
 }
 
-/// Makes a file's name durable, which is its directory's business.
-///
-/// # Errors
-/// Names the directory.
+/// Syncs the parent directory of `path`, which makes the file's directory entry durable.
 pub fn sync_directory_of(path: &Path) -> Result<(), WalError> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     let synced = File::open(directory).and_then(|file| file.sync_all());
@@ -216,11 +201,11 @@ pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> Wa
 
 struct Scan {
     payloads: Vec<Vec<u8>>,
-    /// Where the intact frames end.
+    /// Offset of the end of the last intact frame.
     end: usize,
-    /// The number of the next frame.
+    /// Sequence number of the next frame.
     sequence: u64,
-    /// Where something other than zeros follows the intact frames.
+    /// Offset of the end of the intact frames, if anything but zeros follows them.
     broken: Option<usize>,
 }
 
@@ -237,9 +222,9 @@ fn scan(bytes: &[u8]) -> Scan {
     scan
 }
 
-/// Whether an intact frame with a number above `sequence` begins anywhere.
+/// Returns whether `bytes` contains, at any offset, an intact frame with a sequence number above `sequence`.
 fn has_later_frame(bytes: &[u8], sequence: u64) -> bool {
-    // No frame begins in the zeros at the end.
+    // No frame can start within the trailing zeros.
     let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
     (1..=last).any(|offset| matches!(frame(&bytes[offset..]), Some((later, _)) if later > sequence))
 }
@@ -255,8 +240,8 @@ fn header(sequence: u64, payload: &[u8]) -> Option<[u8; HEADER]> {
     Some(header)
 }
 
-/// The frame at the beginning of `bytes`, if it is intact. Empty ones don't
-/// exist: zeros are never a frame.
+/// Parses the frame at the start of `bytes`, if it is intact. Empty frames are invalid, so zeros never parse
+/// as a frame.
 fn frame(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (sequence, rest) = bytes.split_first_chunk::<8>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
@@ -334,8 +319,8 @@ mod tests {
         for byte in [0, 8, 12, HEADER, FRAME - 1] {
             let path = written(directory.path(), 5);
             change(&path, MAGIC.len() + FRAME + byte, |rest| rest[0] ^= 0x40);
-            let error = Wal::open(&path).err().expect("damage is found").to_string();
-            assert!(error.contains("damaged at byte 124: frame 1"), "{error}");
+            let error = Wal::open(&path).err().expect("corruption should be detected").to_string();
+            assert!(error.contains("corrupt at byte 124: frame 1"), "{error}");
         }
     }
 

@@ -1,4 +1,5 @@
-//! Whether an agent may be told anything from this scheduler's log. See [`scheduler_core::admission`].
+//! Decides whether an agent may receive assignments from this scheduler's log. See
+//! [`scheduler_core::admission`].
 
 use super::Sessions;
 use crate::api::error::of_refusal;
@@ -10,17 +11,18 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-/// How long an agent waits for the other nodes' answers to a roll call before it has to call again. Longer than the pause
-/// between an agent's calls, and shorter than its timeout.
+/// How long an agent is kept waiting while the leader collects the other nodes' log positions. Longer than
+/// the agent's retry delay, and shorter than its timeout.
 const ROLL_CALL_WAIT: Duration = Duration::from_millis(1_500);
 
 impl Sessions {
-    /// Returns when this scheduler leads, serves agents, and has everything in its log that the node has `seen`.
+    /// Succeeds once this scheduler is the leader, serves agents, and has the log position that the node has
+    /// `seen`.
     pub(super) async fn admit(&self, node: &NodeName, seen: Option<LogPosition>) -> Result<(), Status> {
         let handle = self.cluster.handle();
         let check = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
         match check() {
-            // A follower's log may be behind for good reasons.
+            // A follower's log may legitimately lag.
             Ok(()) | Err(LogMismatch::Behind { .. }) => self.cluster.note_refusal(node, None),
             Err(mismatch) => return Err(self.refuse(node, mismatch)),
         }
@@ -28,7 +30,8 @@ impl Sessions {
         self.check_leads().await?;
         let term = handle.standing().term;
         if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
-            // In a task of its own: a node that cancels its call must not get a hold without being noted.
+            // Spawn a task, so that a node that cancels its RPC can't cause a hold without its position being
+            // recorded.
             let holding = tokio::spawn(self.clone().hold_for(node.clone(), seen, term));
             holding.await.map_err(|error| Status::internal(error.to_string()))??;
             return Err(self.refuse(node, mismatch));
@@ -39,13 +42,13 @@ impl Sessions {
         }
         let serving = timeout(ROLL_CALL_WAIT, self.contacts.until_serving()).await;
         serving.map_err(|_| {
-            Status::unavailable("the leader waits for the other nodes to show their log positions")
+            Status::unavailable("the leader is waiting for the other nodes to report their log positions")
         })
     }
 
-    /// Puts the cluster on hold because a node is ahead of the log.
+    /// Puts the cluster on hold because a node has seen a later log position than the leader has.
     async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
-        // A deposed leader is behind, too, and must not take that for lost entries.
+        // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost entries.
         self.cluster.read_index_here().await?;
         if self.contacts.admission().has_answered(term, &node) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! One attached agent, until either side goes.
+//! The event loop of one agent session, which runs until either side disconnects.
 
 use super::Sessions;
 use super::reports::Waiting;
@@ -28,35 +28,37 @@ use wire::scheduler_message::Message;
 type Answer = Result<wire::SchedulerMessage, Status>;
 type Queue = mpsc::Sender<Answer>;
 
-/// Where an image that the node lacks can be fetched from changes without being news: it is looked up this often.
+/// Interval for recomputing the assignment while the node lacks an image, because changes to an image's
+/// holders trigger no notification.
 const LOOK: Duration = Duration::from_secs(2);
-/// How many reports of one node may be on their way into the log, however urgent they are.
+/// Maximum number of in-flight report proposals per node, including urgent ones.
 const PROPOSALS_MAX: usize = 16;
 
-/// One attached agent.
+/// The state of one agent session.
 pub(super) struct Attached {
     name: NodeName,
     session: u64,
-    /// The cluster's level when the agent attached. What the agent said then, an earlier level may not have taken in.
+    /// The cluster version when the agent attached. The agent must reattach when the version rises, because
+    /// an older version may have ignored parts of its `Hello`.
     level: Level,
     cluster: Cluster,
     contacts: Contacts,
     transfers: Transfers,
     queue: Queue,
-    /// What the agent has; `None` until the full set was sent.
+    /// The assignment last sent to the agent. `None` until the first full assignment is sent.
     sent: Option<Assignment>,
     /// Whether the agent has yet to fetch an image.
     lacks_images: bool,
     waiting: Waiting,
-    /// Reports on their way into the log.
+    /// In-flight proposals of this node's reports.
     proposals: FuturesUnordered<BoxFuture<'static, Result<Applied, ProposeError>>>,
-    /// The heartbeat whose confirmation is under way.
+    /// The heartbeat that is waiting for a quorum to confirm leadership.
     confirming: FuturesUnordered<BoxFuture<'static, Result<u64, NotServed>>>,
-    /// A later one.
+    /// Sequence number of the latest heartbeat whose confirmation hasn't started.
     unconfirmed: Option<u64>,
 }
 
-/// Why a session ended, if there is something to be said about it.
+/// The error to send to the agent when its session ends, or `None` if the agent disconnected.
 type Ended = Option<Status>;
 
 impl Attached {
@@ -86,7 +88,7 @@ impl Attached {
         let ended = self.serve(messages, calls).await;
         tracing::info!(node = %self.name, reason = ended.as_ref().map(Status::message), "agent detached");
         if let Some(status) = ended {
-            // An agent that is gone needn't hear of it.
+            // Sending fails only if the agent has disconnected.
             let _ = self.queue.send(Err(status)).await;
         }
     }
@@ -97,8 +99,7 @@ impl Attached {
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let queue = self.queue.clone();
-            // Only the first arm could lose something, and tonic keeps a
-            // message that is half read.
+            // Cancel safe: only the first arm could lose data, and tonic buffers a partially read message.
             tokio::select! {
                 message = messages.message() => match message {
                     Ok(Some(message)) => if let Err(status) = self.take(message) { return Some(status) },
@@ -143,16 +144,17 @@ impl Attached {
                 self.note_usage(&report);
                 Ok(())
             }
-            Some(Hello(_)) => Err(Invalid::field("hello", "must come only once").into()),
-            None => Err(Invalid::field("message", "is missing").into()),
+            Some(Hello(_)) => Err(Invalid::field("hello", "must be sent only once").into()),
+            None => Err(Invalid::field("message", "is required").into()),
         }
     }
 
-    /// Records what the node uses, and hands it the histories of tasks that have migrated there.
+    /// Records the node's resource usage, and sends the node the usage histories of tasks that migrated to
+    /// it.
     fn note_usage(&self, report: &wire::UsageReport) {
         let handle = self.cluster.handle();
         let (own, now_ms) = handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
-        // Far more entries than the node has tasks would only cost memory and time.
+        // Ignore a report with far more entries than the node has tasks, to bound memory and CPU use.
         let entries = report.tasks.len().max(report.histories.as_ref().map_or(0, |all| all.tasks.len()));
         if entries > 2 * own + 1000 {
             return;
@@ -162,13 +164,14 @@ impl Attached {
             state.node(&self.name).map(|node| metrics.record(state, node, report, now_ms))
         });
         if let Some(arrived) = arrived.filter(|arrived| !arrived.tasks.is_empty()) {
-            // Without them, only the next leader would know less of these tasks' past.
+            // Best effort: if the histories are dropped, the next leader just has less history for these
+            // tasks.
             let message = Some(Message::Histories(histories_to_wire(&arrived)));
             let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message }));
         }
     }
 
-    /// Keeps how a transfer goes, if this node is its source.
+    /// Records migration progress from the responsible node: the source, or the target during post-copy.
     fn note_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
         for progress in progress.migrations {
             let (id, progress) = progress.try_into()?;
@@ -185,11 +188,11 @@ impl Attached {
         Ok(())
     }
 
-    /// Another scheduler leads, the node was declared lost, its agent has attached again, or the cluster has a higher level: it has to
-    /// begin anew.
+    /// Returns the error that makes the agent reattach: the leader changed, the node was declared lost, the
+    /// agent opened a newer session, or the cluster version rose.
     fn superseded(&self) -> Status {
         if self.cluster.handle().standing().leads {
-            Status::aborted("this session is over; attach again")
+            Status::aborted("the session has ended; attach again")
         } else {
             not_leader(self.cluster.leader_address().as_deref())
         }
@@ -202,7 +205,8 @@ impl Attached {
         let under_way = !self.proposals.is_empty();
         let Some(mut op) = self.waiting.take(&self.name, self.session, under_way) else { return };
         self.cluster.handle().view(|state| drop_foreign(state, &mut op));
-        // What is under way may say something else than the state and this report do.
+        // Skip a redundant report only if no proposal is in flight, since that proposal may still change the
+        // state.
         if !under_way && self.cluster.handle().view(|state| is_known(state, &op)) {
             return;
         }
@@ -210,8 +214,8 @@ impl Attached {
         self.proposals.push(Box::pin(async move { cluster.propose_here(Command::new(0, op)).await }));
     }
 
-    /// Asks for a confirmation that is later than the heartbeat's arrival, one
-    /// at a time: the next is for the latest heartbeat by then.
+    /// Starts a leadership confirmation for the latest heartbeat, after that heartbeat's arrival. Only one
+    /// confirmation is in flight at a time.
     fn confirm(&mut self) {
         if !self.confirming.is_empty() {
             return;
@@ -225,8 +229,8 @@ impl Attached {
         }
     }
 
-    /// A heartbeat that nobody confirmed, or for which there is no room, stays
-    /// without an acknowledgement: that is always safe.
+    /// Acknowledges a confirmed heartbeat. If the confirmation failed or the queue is full, sends nothing,
+    /// which is always safe.
     fn acknowledge(&self, confirmed: Result<u64, NotServed>) {
         if let Ok(sequence) = confirmed {
             let message = Message::HeartbeatAck(wire::HeartbeatAck { sequence });
@@ -234,7 +238,8 @@ impl Attached {
         }
     }
 
-    /// What the agent has to be told about its assignment.
+    /// Returns the next assignment message for the agent: the full assignment first, then diffs. `None` if
+    /// nothing changed.
     fn next_assignment(&mut self) -> Option<wire::SchedulerMessage> {
         let duties = self.contacts.duties();
         let (next, diff, lacks_images) = self.cluster.handle().view(|state| {
@@ -253,8 +258,8 @@ impl Attached {
     }
 }
 
-/// What became of a report. One that may be lost ends the session: the agent
-/// reports everything when it attaches again.
+/// Checks the result of a report proposal. An error ends the session, because the report may be lost; the
+/// agent reports everything again when it reattaches.
 fn landed(result: Result<Applied, ProposeError>) -> Result<(), Status> {
     result?.result.map(|_| ()).map_err(of_refusal)
 }

@@ -1,8 +1,7 @@
-//! Reports on their way into the log.
+//! Batches an agent's reports into Raft commands.
 //!
-//! While one command of a node is under way, its further reports wait and
-//! then go together, so that a busy node costs few entries. What a frozen
-//! task waits for goes at once.
+//! While one of a node's commands is in flight, further reports are batched, so a busy node costs few log
+//! entries. Reports that a frozen task waits for are proposed immediately.
 
 use dray_model::assignment::{
     CheckpointNews, CheckpointReport, CopyReport, ImageReport, MigrationReport, TaskReport,
@@ -15,20 +14,21 @@ use dray_proto::v1 as wire;
 use prost::Message as _;
 use scheduler_core::Op;
 
-/// Images that one entry of the log tells of. No node has so many.
+/// Maximum number of image reports per log entry. Far more than any node has.
 const IMAGES_MAX: usize = 10_000;
-/// How many bytes of reports may wait. A node that says more loses its session.
+/// Maximum total size of pending reports. A node that exceeds it loses its session.
 const WAITING_BYTES_MAX: usize = 8 << 20;
-/// How much is kept of what a node says about a task.
+/// Length to which status messages from a node are truncated.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// How much is kept of why a move or a checkpoint has failed. The end of CRIU's log is part of that.
+/// Length to which the failure reason of a migration or checkpoint is truncated. The reason includes the tail
+/// of CRIU's log.
 const FAILURE_BYTES_MAX: usize = 16 << 10;
 const DIGEST_BYTES_MAX: usize = 256;
 const REASON_BYTES_MAX: usize = 64;
-/// How many warnings may wait. Further ones are only in the agent's log.
+/// Maximum number of pending warnings. Further warnings appear only in the agent's log.
 const WARNINGS_MAX: usize = 100;
 
-/// Reports that are not in the log yet.
+/// One node's reports that have not been proposed yet.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     tasks: Vec<TaskReport>,
@@ -45,17 +45,17 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Adds what an agent sent.
+    /// Validates a report from the agent and adds it to the batch.
     ///
     /// # Errors
-    /// Names the field that is wrong; nothing was added.
+    /// Returns the invalid field. The batch is then unchanged.
     pub(super) fn add(&mut self, mut report: wire::Report) -> Result<(), Invalid> {
         shorten_texts(&mut report);
         let bytes = self.bytes + report.encoded_len();
         if bytes > WAITING_BYTES_MAX {
             return Err(Invalid::field(
                 "report",
-                format!("more than {WAITING_BYTES_MAX} bytes wait for the log"),
+                format!("pending reports exceed {WAITING_BYTES_MAX} bytes"),
             ));
         }
         let tasks = report.tasks.into_iter().map(TaskReport::try_from).collect::<Result<Vec<_>, _>>()?;
@@ -66,7 +66,7 @@ impl Waiting {
         let checkpoints = checkpoints.collect::<Result<Vec<_>, _>>()?;
         let images = report.images.into_iter().map(ImageReport::try_from).collect::<Result<Vec<_>, _>>()?;
         if self.images.len() + images.len() > IMAGES_MAX {
-            return Err(Invalid::field("images", format!("are more than {IMAGES_MAX}")));
+            return Err(Invalid::field("images", format!("exceeds the limit of {IMAGES_MAX} images")));
         }
         let discarded = report.discarded_volumes.iter().map(|dir| dir.parse::<VolumeDir>());
         let discarded = discarded.collect::<Result<Vec<_>, _>>();
@@ -88,12 +88,14 @@ impl Waiting {
         Ok(())
     }
 
-    /// Takes everything as one command, if it may go now.
+    /// Takes the batch as one command. Returns `None` if the batch is empty, or if a proposal is in flight
+    /// and nothing is urgent.
     pub(super) fn take(&mut self, node: &NodeName, session: u64, under_way: bool) -> Option<Op> {
         if under_way && !self.urgent {
             return None;
         }
-        // Warnings have a command of their own, and go last: a frozen task may be waiting for the rest.
+        // Warnings use a separate command and go last, because a frozen task may be waiting for the other
+        // reports.
         let warnings = std::mem::take(&mut self.warnings);
         if self.is_empty() {
             self.bytes = 0;
@@ -127,7 +129,7 @@ impl Waiting {
     }
 }
 
-/// Shortens every free text that would go into the replicated state.
+/// Truncates all free-form text that would be stored in the replicated state.
 fn shorten_texts(report: &mut wire::Report) {
     use wire::checkpoint_report::News;
     report.tasks.iter_mut().for_each(|task| shorten(&mut task.message, MESSAGE_BYTES_MAX));
@@ -153,7 +155,7 @@ fn shorten_texts(report: &mut wire::Report) {
     }
 }
 
-/// Whether a task stays frozen until this is in the log.
+/// Returns whether a task stays frozen until this milestone is committed to the Raft log.
 fn holds_up_a_task(milestone: &Milestone) -> bool {
     match milestone {
         Milestone::Restored | Milestone::Failed { .. } => true,
@@ -167,7 +169,7 @@ fn holds_up_a_task(milestone: &Milestone) -> bool {
     }
 }
 
-/// Whether a task may stay frozen until this is in the log.
+/// Returns whether a task may stay frozen until this checkpoint event is committed to the Raft log.
 fn may_hold_up_a_task(news: &CheckpointNews) -> bool {
     match news {
         CheckpointNews::Taken { .. } => true,
@@ -197,7 +199,7 @@ mod tests {
         waiting.add(milestone(wire::Milestone::Prepared)).unwrap();
         assert_eq!(waiting.take(&node, 7, true), None);
         waiting.add(milestone(wire::Milestone::Restored)).unwrap();
-        let Some(Op::Report { migrations, .. }) = waiting.take(&node, 7, true) else { panic!("it goes") };
+        let Some(Op::Report { migrations, .. }) = waiting.take(&node, 7, true) else { panic!("expected a report") };
         assert_eq!(migrations.len(), 2);
         assert_eq!(waiting.take(&node, 7, false), None);
     }
@@ -214,7 +216,7 @@ mod tests {
         waiting.add(report(wire::checkpoint_report::News::Held("sha256:a".into()))).unwrap();
         assert_eq!(waiting.take(&node, 7, true), None);
         waiting.add(report(wire::checkpoint_report::News::Taken(taken))).unwrap();
-        let Some(Op::Report { checkpoints, .. }) = waiting.take(&node, 7, true) else { panic!("it goes") };
+        let Some(Op::Report { checkpoints, .. }) = waiting.take(&node, 7, true) else { panic!("expected a report") };
         assert_eq!(checkpoints.len(), 2);
     }
 
@@ -248,7 +250,7 @@ mod tests {
         waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
         assert!(matches!(waiting.take(&node, 7, true), Some(Op::Report { .. })));
         assert_eq!(waiting.take(&node, 7, true), None);
-        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else { panic!("lost") };
+        let Some(Op::RecordWarnings { warnings, .. }) = waiting.take(&node, 7, false) else { panic!("expected warnings") };
         assert_eq!(warnings.len(), WARNINGS_MAX);
         assert_eq!(waiting.take(&node, 7, false), None);
     }

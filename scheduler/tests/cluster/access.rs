@@ -1,4 +1,4 @@
-//! Who may do what, and over which way.
+//! Tests of authentication, authorization and the API's transports.
 
 use crate::lab::{Lab, names, workload};
 use dray_proto::connect::Whom;
@@ -85,13 +85,13 @@ async fn a_watch_goes_on_across_a_failover() {
     let mut seen = Vec::new();
     while !seen.contains(&"c".to_owned()) {
         let response = watch.next().await.unwrap().unwrap();
-        assert!(response.index >= index, "never back");
+        assert!(response.index >= index, "the watch index went backwards");
         index = response.index;
         if let Some(wire::watch_response::Object::Workload(workload)) = response.object {
             seen.push(workload.name);
         }
     }
-    assert!(seen.contains(&"b".to_owned()), "never skips: {seen:?}");
+    assert!(seen.contains(&"b".to_owned()), "the watch skipped workload b: {seen:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,7 +102,7 @@ async fn an_orderly_stop_hands_over_and_exits_well() {
     assert_eq!(lab.terminate(leader), Some(0));
     let began = std::time::Instant::now();
     WorkloadsClient::new(lab.admin(follower)).apply(workload("redis", 1)).await.unwrap();
-    println!("written {:?} after an orderly stop", began.elapsed());
+    println!("write succeeded {:?} after graceful shutdown", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]

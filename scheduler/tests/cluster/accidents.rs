@@ -1,4 +1,5 @@
-//! Wiped disks, old copies and edited configurations: each is refused by name, and nothing acknowledged is lost.
+//! Tests of operator errors: wiped disks, stale data directories and edited configurations. Each is rejected
+//! with a specific error, and no acknowledged write is lost.
 
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{Lab, names, until, workload};
@@ -47,7 +48,7 @@ async fn a_wiped_scheduler_neither_votes_nor_founds_a_cluster() {
     wipe(&lab.data_dir(2));
     [1, 2].into_iter().for_each(|id| lab.run(id));
     logs(&lab, 2, &format!("ignoring Raft messages of cluster {}", created.cluster_id), 1).await;
-    // Several election timeouts.
+    // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(status(&lab, 1).await.schedulers.iter().all(|one| !one.leader));
     let refused = WorkloadsClient::new(lab.admin(2)).apply(workload("other", 0)).await.unwrap_err();
@@ -58,7 +59,7 @@ async fn a_wiped_scheduler_neither_votes_nor_founds_a_cluster() {
     assert_eq!(names(lab.admin(leader)).await, ["acknowledged"]);
     assert_eq!(details(&lab.bootstrap(2).await.unwrap_err()).reason, "ClusterExists");
 
-    // The procedure of docs/recovery.md.
+    // Follow the recovery procedure in docs/recovery.md.
     [2, 4 - leader, leader].into_iter().for_each(|id| lab.kill(id));
     copy(&lab.data_dir(leader), &lab.data_dir(2));
     [1, 2].into_iter().for_each(|id| lab.run(id));
@@ -83,7 +84,7 @@ async fn a_follower_with_an_old_disk_is_quarantined() {
     let (leader, follower) = (lab.leader().await, lab.follower().await);
     copy(&lab.data_dir(follower), &lab.path("old"));
     for name in ["a", "b"] {
-        // It answers only when it has the entry, and it has acknowledged the one before by then.
+        // The follower responds only once it has the entry, and by then it has acknowledged the previous one.
         WorkloadsClient::new(lab.admin(follower)).apply(workload(name, 0)).await.unwrap();
     }
     lab.kill(follower);
@@ -110,7 +111,7 @@ async fn a_node_that_is_ahead_holds_the_cluster_only_once_per_term() {
     let foreign = claim("node-3", wire::LogPosition { cluster: 7, ..position }).await;
     assert!(foreign.message().contains("the node belongs to cluster 0000000000000007"), "{foreign}");
     claim("node-1", ahead).await;
-    assert_eq!(status(&lab, leader).await.hold, None, "neither of them proves anything");
+    assert_eq!(status(&lab, leader).await.hold, None, "neither claim should put the cluster on hold");
 
     claim("node-2", ahead).await;
     assert_eq!(status(&lab, leader).await.hold.unwrap().nodes, [("node-2".into(), ahead.index)].into());

@@ -1,4 +1,4 @@
-//! An agent that only talks.
+//! A fake node agent that speaks the session protocol but runs no containers.
 
 use crate::lab::{Lab, PATIENCE};
 use dray_model::assignment::{Assignment, AssignmentDiff};
@@ -15,7 +15,7 @@ use wire::agent_session_client::AgentSessionClient;
 use wire::raft_client::RaftClient;
 use wire::scheduler_message::Message as Heard;
 
-/// An attached agent that only talks.
+/// A fake agent with an open session. Runs no containers.
 pub(crate) struct FakeAgent {
     say: mpsc::Sender<wire::AgentMessage>,
     hear: Streaming<wire::SchedulerMessage>,
@@ -23,12 +23,12 @@ pub(crate) struct FakeAgent {
     pub(crate) assignment: Assignment,
 }
 
-/// Where tunnelled frames for the node with this number go.
+/// Returns the underlay IP address (the tunnel endpoint) of the node with this number.
 pub(crate) fn underlay(node: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, node)
 }
 
-/// What node `name` says first. Its name ends in its number.
+/// Builds the `Hello` message of node `name`. The name must end in the node's number.
 pub(crate) fn hello(name: &str) -> wire::Hello {
     let number = name.rsplit('-').next().and_then(|number| number.parse().ok());
     wire::Hello {
@@ -50,7 +50,7 @@ pub(crate) fn hello(name: &str) -> wire::Hello {
 }
 
 impl FakeAgent {
-    /// Attaches as `holder`, saying `hello`.
+    /// Attaches to a scheduler with a certificate for the URI `holder`, and sends `hello`.
     pub(crate) async fn attach_as(
         lab: &Lab,
         scheduler: u64,
@@ -64,11 +64,11 @@ impl FakeAgent {
         let mut agent = FakeAgent { say, hear, welcome: Default::default(), assignment: Default::default() };
         match agent.next().await? {
             Heard::Welcome(welcome) => agent.welcome = welcome,
-            other => panic!("{other:?} came before the welcome"),
+            other => panic!("expected Welcome, got {other:?}"),
         }
         match agent.next().await? {
             Heard::Full(full) => agent.assignment = full.try_into().unwrap(),
-            other => panic!("{other:?} came before the full assignment"),
+            other => panic!("expected the full assignment, got {other:?}"),
         }
         Ok(agent)
     }
@@ -78,7 +78,7 @@ impl FakeAgent {
         FakeAgent::attach_with(lab, hello(name)).await
     }
 
-    /// Attaches a node to the leader, saying `hello`.
+    /// Attaches a node to the leader with a custom `hello`.
     pub(crate) async fn attach_with(lab: &Lab, hello: wire::Hello) -> FakeAgent {
         let (leader, name) = (lab.leader().await, hello.name.clone());
         let holder = format!("dray://node/{name}");
@@ -88,17 +88,17 @@ impl FakeAgent {
     }
 
     pub(crate) async fn say(&self, message: Said) {
-        // A session that is over says so when it is listened to.
+        // A closed session is reported by the next receive.
         let _ = self.say.send(wire::AgentMessage { message: Some(message) }).await;
     }
 
-    /// What the scheduler says next.
+    /// Receives the next message from the scheduler.
     pub(crate) async fn next(&mut self) -> Result<Heard, Status> {
-        let next = timeout(PATIENCE, self.hear.message()).await.expect("the scheduler says something")?;
+        let next = timeout(PATIENCE, self.hear.message()).await.expect("timed out waiting for a scheduler message")?;
         Ok(next.ok_or_else(|| Status::unknown("the session ended"))?.message.unwrap())
     }
 
-    /// Takes diffs until the assignment is as wished.
+    /// Applies incoming diffs until the assignment satisfies `wish`.
     pub(crate) async fn until(&mut self, wish: impl Fn(&Assignment) -> bool) {
         while !wish(&self.assignment) {
             if let Heard::Diff(diff) = self.next().await.unwrap() {
@@ -120,7 +120,7 @@ impl FakeAgent {
         }
     }
 
-    /// Says that every task it was assigned runs.
+    /// Reports all assigned tasks as running.
     pub(crate) async fn report_running(&self) {
         let tasks = self.assignment.tasks.values().map(|task| wire::TaskReport {
             task: task.task.to_string(),
@@ -134,7 +134,7 @@ impl FakeAgent {
     }
 }
 
-/// Writes what a scheduler writes when a node has imported the image that [`crate::lab::workload`] needs.
+/// Proposes the command that records that `node` has imported the image used by [`crate::lab::workload`].
 async fn import_image(lab: &Lab, leader: u64, node: &str) {
     let digest = format!("sha256:{}", "0".repeat(64));
     let op =

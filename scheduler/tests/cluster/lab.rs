@@ -1,4 +1,4 @@
-//! Three real scheduler processes on loopback, with a CA of their own.
+//! A test cluster of three real scheduler processes on loopback, with its own CA.
 
 use dray_proto::tls::{Credentials, Files};
 use dray_proto::v1 as wire;
@@ -15,10 +15,10 @@ use tonic::transport::Channel;
 use wire::cluster_client::ClusterClient;
 use wire::workloads_client::WorkloadsClient;
 
-/// How long anything may take before a test gives up.
+/// Timeout for anything that a test waits for.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A cluster. Dropping it kills its processes and removes its files.
+/// A test cluster. Dropping it kills its processes and removes its files.
 pub(crate) struct Lab {
     directory: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -27,17 +27,17 @@ pub(crate) struct Lab {
 }
 
 impl Lab {
-    /// Three voters, started, that take snapshots often.
+    /// Starts a cluster of three voters that take snapshots often.
     pub(crate) fn start() -> Lab {
         Lab::prepare(3, 500).started()
     }
 
-    /// Three voters, started, that take snapshots as users' do.
+    /// Starts a cluster of three voters with the default snapshot interval.
     pub(crate) fn start_for_figures() -> Lab {
         Lab::prepare(3, Timing::default().snapshot_entries).started()
     }
 
-    /// Voters, not started.
+    /// Writes the certificates and configuration for a cluster without starting it.
     pub(crate) fn prepare(voters: u64, snapshot_entries: u64) -> Lab {
         dray_proto::tls::install_crypto();
         let directory = tempfile::tempdir().unwrap();
@@ -63,7 +63,7 @@ impl Lab {
         self
     }
 
-    /// Asks a scheduler to found a cluster.
+    /// Sends a bootstrap request to scheduler `id`.
     pub(crate) async fn bootstrap(&self, id: u64) -> Result<wire::BootstrapResponse, tonic::Status> {
         let answer = ClusterClient::new(self.admin(id)).bootstrap(wire::BootstrapRequest::default()).await;
         answer.map(tonic::Response::into_inner)
@@ -104,7 +104,7 @@ impl Lab {
         fs::write(self.path(&format!("{id}.toml")), text).unwrap();
     }
 
-    /// Files of a certificate for a `dray://` name.
+    /// Issues a certificate for a `dray://` URI and returns its files.
     pub(crate) fn certificate(&self, uri: &str) -> Files {
         let name = uri.replace(['/', ':'], "_");
         let key = KeyPair::generate().unwrap();
@@ -121,13 +121,13 @@ impl Lab {
         files
     }
 
-    /// A channel to a scheduler, as somebody.
+    /// Returns a channel to scheduler `id`, authenticated as the identity `uri`.
     pub(crate) fn channel_as(&self, uri: &str, id: u64) -> Channel {
         let credentials = Credentials::load(&self.certificate(uri)).unwrap();
         credentials.channel(&self.addresses[&id].to_string()).unwrap()
     }
 
-    /// A channel to a scheduler, as its administrator.
+    /// Returns a channel to scheduler `id`, authenticated as the user `admin`.
     pub(crate) fn admin(&self, id: u64) -> Channel {
         self.channel_as("dray://user/admin", id)
     }
@@ -146,37 +146,37 @@ impl Lab {
         self.processes.insert(id, child);
     }
 
-    /// `kill -9`.
+    /// Kills a scheduler with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self, id: u64) {
         let mut child = self.processes.remove(&id).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// SIGTERM; the exit code.
+    /// Stops a scheduler with SIGTERM and returns its exit code.
     pub(crate) fn terminate(&mut self, id: u64) -> Option<i32> {
         self.signal(id, "TERM");
         self.processes.remove(&id).unwrap().wait().unwrap().code()
     }
 
-    /// Sends a signal, by its name.
+    /// Sends the signal `name`, such as `STOP`, to a scheduler.
     pub(crate) fn signal(&self, id: u64, name: &str) {
         let process = self.processes[&id].id().to_string();
         assert!(Command::new("kill").args(["-s", name, &process]).status().unwrap().success());
     }
 
-    /// The most memory that a scheduler has had.
+    /// Returns a scheduler's peak resident memory (`VmHWM`).
     pub(crate) fn peak_memory_kib(&self, id: u64) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.processes[&id].id())).unwrap();
         status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap().parse().unwrap()
     }
 
-    /// What a scheduler wrote to its log.
+    /// Returns a scheduler's log output so far.
     pub(crate) fn log(&self, id: u64) -> String {
         fs::read_to_string(self.path(&format!("{id}.log"))).unwrap_or_default()
     }
 
-    /// The present leader, once a running scheduler knows one that runs.
+    /// Waits until a running scheduler reports a running leader, and returns the leader's ID.
     pub(crate) async fn leader(&self) -> u64 {
         until("a leader", || async {
             for id in self.processes.keys() {
@@ -193,7 +193,7 @@ impl Lab {
         .await
     }
 
-    /// A running scheduler that doesn't lead.
+    /// Returns the ID of a running follower.
     pub(crate) async fn follower(&self) -> u64 {
         let leader = self.leader().await;
         *self.processes.keys().find(|id| **id != leader).unwrap()
@@ -220,19 +220,19 @@ fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
     listeners.iter().map(|(id, listener)| (*id, listener.local_addr().unwrap())).collect()
 }
 
-/// Asks again until there is an answer.
+/// Polls until `ask` returns `Some`. Panics after `PATIENCE`.
 pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
     let began = Instant::now();
     loop {
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(began.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(began.elapsed() < PATIENCE, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// A small workload.
+/// Builds an apply request for a minimal Redis workload.
 pub(crate) fn workload(name: &str, replicas: u32) -> wire::ApplyWorkloadRequest {
     let container =
         wire::Container { name: "main".into(), image: "redis:7".into(), ..wire::Container::default() };
@@ -246,7 +246,7 @@ pub(crate) fn workload(name: &str, replicas: u32) -> wire::ApplyWorkloadRequest 
     wire::ApplyWorkloadRequest { name: name.into(), spec: Some(spec), ..Default::default() }
 }
 
-/// The names of all workloads, as a scheduler says.
+/// Lists the names of all workloads through `channel`.
 pub(crate) async fn names(channel: Channel) -> Vec<String> {
     let list = WorkloadsClient::new(channel).list(wire::ListRequest::default()).await.unwrap();
     list.into_inner().workloads.into_iter().map(|workload| workload.name).collect()

@@ -1,4 +1,4 @@
-//! What a stranger or a hostile node can make a scheduler read and keep.
+//! Tests that unauthenticated clients and malicious nodes can't exhaust a scheduler's resources.
 
 use crate::agent::FakeAgent;
 use crate::lab::{Lab, PATIENCE, until, workload};
@@ -24,9 +24,9 @@ async fn a_large_proposal_of_a_node_is_refused_unread() {
     let refused =
         client.propose(wire::ProposeRequest { command: vec![1; 64 << 20].into() }).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
-    // HTTP/2 lets a caller send 8 MiB before anybody reads them.
+    // The HTTP/2 flow control window lets a client send 8 MiB before the server reads anything.
     let grown = lab.peak_memory_kib(leader).saturating_sub(before);
-    assert!(grown < 16 << 10, "the scheduler has grown by {grown} KiB");
+    assert!(grown < 16 << 10, "the scheduler's peak memory grew by {grown} KiB");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,7 +39,7 @@ async fn silent_connections_are_closed_and_keep_no_node_out() {
     }
     timeout(PATIENCE, silent.remove(0).read_u8()).await.unwrap().unwrap_err();
     let newest = silent.last_mut().unwrap();
-    assert!(newest.read_u8().now_or_never().is_none(), "the oldest makes room for the newest");
+    assert!(newest.read_u8().now_or_never().is_none(), "the oldest connection should be evicted, not the newest");
     FakeAgent::attach(&lab, "node-1").await;
     for mut connection in silent {
         timeout(PATIENCE, connection.read_u8()).await.unwrap().unwrap_err();

@@ -1,4 +1,4 @@
-//! Real scheduler processes, real TLS, real disks.
+//! Integration tests that run real scheduler processes with TLS and on-disk logs.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -36,7 +36,7 @@ async fn a_write_through_a_follower_survives_the_leader() {
     lab.kill(leader);
     let began = std::time::Instant::now();
     client.apply(workload("nginx", 1)).await.unwrap();
-    println!("leader killed, written again after {:?}", began.elapsed());
+    println!("next write succeeded {:?} after the leader was killed", began.elapsed());
     assert_eq!(names(lab.admin(follower)).await, ["nginx", "redis"]);
     lab.run(leader);
     lab::until("the old leader", || async {

@@ -1,4 +1,4 @@
-//! Moves as users see them: what is in the way, how they go, how they end.
+//! Tests of the migration API: preflight blockers, progress and completion.
 
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{Lab, until, workload};
@@ -13,14 +13,14 @@ use wire::migrations_client::MigrationsClient;
 use wire::tasks_client::TasksClient;
 use wire::workloads_client::WorkloadsClient;
 
-/// Two nodes that can track pages, and a task that runs on the first.
+/// Starts a cluster with two nodes that support dirty page tracking, and a task running on the first.
 pub(crate) async fn with_two_nodes() -> (Lab, FakeAgent, FakeAgent) {
     let lab = Lab::start();
     let source = FakePeer::default().serve(&lab, "node-1").await;
     with_source(lab, source).await
 }
 
-/// The same; what the source says in its hello.
+/// Like `with_two_nodes`, with a custom `Hello` for the source node.
 async fn with_source(lab: Lab, source: wire::Hello) -> (Lab, FakeAgent, FakeAgent) {
     let able = |hello: wire::Hello| {
         let engines = vec![wire::Engine::WriteProtect.into()];
@@ -30,7 +30,7 @@ async fn with_source(lab: Lab, source: wire::Hello) -> (Lab, FakeAgent, FakeAgen
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
-    // A node that has been silent for 400 ms gets no task.
+    // A node without a heartbeat for 400 ms gets no tasks.
     source.beat(0).await.unwrap();
     source.until(|assignment| assignment.tasks.len() == 1).await;
     source.beat(1).await.unwrap();
@@ -87,7 +87,7 @@ async fn a_preflight_says_what_the_scheduler_and_the_source_know() {
     let unknown = wire::CreateMigrationRequest { task: "redis-9".into(), ..request() };
     assert_eq!(client.preflight(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
     let list = client.list(wire::ListRequest::default()).await.unwrap().into_inner();
-    assert!(list.migrations.is_empty(), "nothing was begun");
+    assert!(list.migrations.is_empty(), "a preflight must not create a migration");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,7 +100,7 @@ async fn a_source_that_cannot_look_is_in_the_way() {
     let answer = client.preflight(request()).await.unwrap().into_inner();
     let [finding] = answer.findings.as_slice() else { panic!("{:?}", answer.findings) };
     assert_eq!(finding.severity(), wire::finding::Severity::Blocker);
-    let says = "node-1 could not look at the task, so a move could not begin: ";
+    let says = "node-1 failed to inspect the task, so a migration cannot start: ";
     assert!(finding.message.starts_with(says) && answer.estimate.is_none(), "{finding:?}");
 }
 
@@ -115,14 +115,14 @@ async fn how_a_transfer_goes_is_seen_through_any_scheduler_and_ends_with_it() {
     report(&target, wire::Side::Target, wire::Milestone::Prepared).await;
     source.until(|a| a.migrations.values().any(|m| m.phase == dray_model::MigrationPhase::Prepared)).await;
     report(&source, wire::Side::Source, wire::Milestone::PreCopy).await;
-    // What is said of a transfer that hasn't begun is not kept.
+    // Progress reported before the transfer has started is discarded.
     until("the transfer", || async {
         (migration(lab.admin(follower)).await.phase() == PreCopy).then_some(())
     })
     .await;
     for round in [1, 2] {
         progress(&source, round).await;
-        // Who isn't the source has no say.
+        // Progress from any node but the source is ignored.
         progress(&target, 9).await;
         let seen = async {
             loop {
@@ -134,7 +134,7 @@ async fn how_a_transfer_goes_is_seen_through_any_scheduler_and_ends_with_it() {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), seen).await.expect("the watch tells of it");
+        tokio::time::timeout(Duration::from_secs(20), seen).await.expect("the watch should report the progress");
     }
     for scheduler in lab.ids() {
         until("the last round", || async {

@@ -1,4 +1,4 @@
-//! Where addresses are, as schedulers tell nodes.
+//! Tests of the endpoint locations that schedulers stream to nodes.
 
 use crate::agent::{FakeAgent, hello, underlay};
 use crate::lab::{Lab, PATIENCE, workload};
@@ -19,12 +19,12 @@ use wire::migrations_client::MigrationsClient;
 use wire::places_client::PlacesClient;
 use wire::workloads_client::WorkloadsClient;
 
-/// Nobody has it in these tests.
+/// An address that no task or node has in these tests.
 const FREE: Ipv4Addr = Ipv4Addr::new(10, 88, 200, 1);
 
-/// A node that follows addresses.
+/// A fake node that subscribes to endpoint locations.
 struct Follower {
-    /// Closed when it is dropped, and the stream with it.
+    /// Dropping this sender closes the stream.
     _ask: mpsc::Sender<wire::FollowRequest>,
     hear: Streaming<wire::FollowResponse>,
     nodes: BTreeMap<Ipv4Addr, Option<Ipv4Addr>>,
@@ -39,12 +39,12 @@ impl Follower {
         Ok(Follower { _ask: ask, hear, nodes: BTreeMap::new() })
     }
 
-    /// Listens until it was told that an address is there.
+    /// Receives updates until `address` is reported at `node`.
     async fn until(&mut self, address: Ipv4Addr, node: Option<Ipv4Addr>) {
         while self.nodes.get(&address) != Some(&node) {
             let heard = timeout(PATIENCE, self.hear.message()).await;
             let heard = heard.unwrap_or_else(|_| panic!("{address} at {node:?}: {:?}", self.nodes));
-            self.nodes.extend(Places::try_from(heard.unwrap().expect("the stream goes on")).unwrap().nodes);
+            self.nodes.extend(Places::try_from(heard.unwrap().expect("the stream ended unexpectedly")).unwrap().nodes);
         }
     }
 }
@@ -70,7 +70,7 @@ async fn every_scheduler_tells_of_a_move_when_it_is_committed() {
     report(&target, wire::Side::Target, wire::Milestone::Prepared).await;
     let restored = Instant::now();
     report(&target, wire::Side::Target, wire::Milestone::Restored).await;
-    // The target hears of the commit by its session.
+    // The target learns of the commit through its session.
     let commit = async {
         target.until(|assignment| assignment.tasks.len() == 1).await;
         restored.elapsed()
@@ -80,7 +80,7 @@ async fn every_scheduler_tells_of_a_move_when_it_is_committed() {
         restored.elapsed()
     });
     let (commit, told) = futures::join!(commit, join_all(told));
-    println!("the target was told of the commit after {commit:?}, followers after {told:?}");
+    println!("the target learned of the commit after {commit:?}, subscribers after {told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,7 +88,7 @@ async fn an_address_is_followed_from_before_its_task_to_after_its_end() {
     let lab = Lab::start();
     let agent = FakeAgent::attach(&lab, "node-1").await;
     let node: Ipv4Addr = agent.welcome.overlay_ip.parse().unwrap();
-    // Addresses are given out in turn.
+    // Addresses are allocated sequentially.
     let task = Ipv4Addr::from(u32::from(node) + 1);
     let follower = lab.follower().await;
     let mut follower =
@@ -140,7 +140,7 @@ async fn who_knows_no_leader_sends_nodes_to_others_unless_there_are_none() {
     for id in lab.ids().into_iter().filter(|id| *id != last) {
         lab.kill(id);
     }
-    let ended = timeout(PATIENCE, follower.hear.message()).await.expect("the stream ends");
+    let ended = timeout(PATIENCE, follower.hear.message()).await.expect("the stream should end");
     assert_eq!(ended.unwrap_err().code(), Code::Unavailable);
     let refused = Follower::begin(&lab, last, "dray://node/node-1", follow([FREE])).await.err().unwrap();
     assert_eq!(refused.code(), Code::Unavailable);

@@ -1,4 +1,4 @@
-//! Falling behind, compaction, and what a watch is told of it.
+//! Tests of lagging followers, log compaction and corruption, and watches across a compaction.
 
 use crate::lab::{Lab, until, workload};
 use dray_proto::status::details;
@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 use wire::cluster_client::ClusterClient;
 use wire::workloads_client::WorkloadsClient;
 
-/// More entries than are kept behind a snapshot.
+/// Writes more log entries than are retained behind a snapshot.
 async fn write_much(channel: Channel) {
     let writers = (0..32).map(|writer| {
         let mut client = WorkloadsClient::new(channel.clone());
@@ -46,7 +46,7 @@ async fn a_scheduler_that_is_far_behind_gets_a_snapshot() {
             .any(|file| { file.unwrap().file_name().to_string_lossy().starts_with("snapshot-") })
     );
     lab.run(late);
-    until("the late one to have caught up", || async {
+    until("the lagging follower to catch up", || async {
         let (ahead, behind) = (applied(&lab, leader, leader).await, applied(&lab, leader, late).await);
         (behind >= ahead).then_some(())
     })
@@ -54,7 +54,7 @@ async fn a_scheduler_that_is_far_behind_gets_a_snapshot() {
     let mut client = WorkloadsClient::new(lab.admin(late));
     let last = client.get(wire::GetRequest { name: "w31".into() }).await.unwrap().into_inner();
     assert_eq!(last.labels["n"], "99");
-    // It has the state, but not the changes that led there.
+    // After a snapshot, the follower has the state but not the changes that led to it.
     let request = wire::WatchRequest { after_index: 2, ..Default::default() };
     let mut watch = client.watch(request).await.unwrap().into_inner();
     let compacted = watch.next().await.unwrap().unwrap_err();
@@ -75,8 +75,8 @@ async fn a_damaged_log_is_refused_with_a_reason() {
     bytes[40] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     lab.run(leader);
-    until("the damage to be told", || async { lab.log(leader).contains("is damaged at byte").then_some(()) })
+    until("the corruption to be logged", || async { lab.log(leader).contains("is corrupt at byte").then_some(()) })
         .await;
     let other = lab.leader().await;
-    assert_eq!(crate::lab::names(lab.admin(other)).await.len(), 5, "the others go on");
+    assert_eq!(crate::lab::names(lab.admin(other)).await.len(), 5, "the other schedulers should keep serving");
 }

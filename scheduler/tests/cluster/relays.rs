@@ -1,4 +1,4 @@
-//! What goes through a scheduler to a node's agent and back.
+//! Tests of the RPCs that a scheduler relays to node agents.
 
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{Lab, until, workload};
@@ -26,13 +26,13 @@ use wire::workloads_client::WorkloadsClient;
 
 type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// An agent's side of the relays. Counts the streams that are open.
+/// A fake agent `Peer` service that counts its open streams.
 #[derive(Clone, Default)]
 pub(crate) struct FakePeer {
     open: Arc<AtomicUsize>,
 }
 
-/// Counts as an open stream until it is dropped.
+/// A guard that counts as one open stream until dropped.
 struct Open(Arc<AtomicUsize>);
 
 impl FakePeer {
@@ -45,7 +45,7 @@ impl FakePeer {
         self.open.load(Ordering::SeqCst)
     }
 
-    /// Serves as node `name`; what it says in its hello.
+    /// Starts serving as node `name`, and returns a `Hello` that advertises the server's address.
     pub(crate) async fn serve(&self, lab: &Lab, name: &str) -> wire::Hello {
         let credentials = Credentials::load(&lab.certificate(&format!("dray://node/{name}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -64,7 +64,7 @@ impl Drop for Open {
 }
 
 fn not_here<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("not in this test"))
+    Err(Status::unimplemented("not implemented in this test"))
 }
 
 #[tonic::async_trait]
@@ -174,7 +174,7 @@ impl Peer for FakePeer {
         not_here()
     }
 
-    /// The reference is `size-<bytes received>`.
+    /// Returns one image with the reference `size:<bytes received>`.
     async fn import_image(
         &self,
         request: Request<Streaming<wire::ImportImageRequest>>,
@@ -199,7 +199,7 @@ impl Peer for FakePeer {
         not_here()
     }
 
-    /// What is asked for, in two pieces.
+    /// Returns the requested name and digest as two chunks.
     async fn export_checkpoint(
         &self,
         request: Request<wire::FetchCheckpointRequest>,
@@ -209,7 +209,7 @@ impl Peer for FakePeer {
         Ok(Response::new(Box::pin(tokio_stream::iter(pieces))))
     }
 
-    /// The file is as long as what came, and of a task `redis-0`.
+    /// Returns a checkpoint of task `redis-0` whose size is the number of bytes received.
     async fn import_checkpoint(
         &self,
         request: Request<Streaming<wire::ImportCheckpointRequest>>,
@@ -236,7 +236,7 @@ impl Peer for FakePeer {
         }))
     }
 
-    /// One line, and then nothing until the reader goes.
+    /// Sends one log line, then stays open until the client disconnects.
     async fn logs(&self, _: Request<wire::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let open = self.opened();
         let line = wire::LogLine { text: b"hello".to_vec().into(), ..Default::default() };
@@ -255,7 +255,7 @@ impl Peer for FakePeer {
         not_here()
     }
 
-    /// Gives back what it is given, and the exit code 7 when that ends.
+    /// Echoes stdin to stdout, and exits with code 7 when stdin closes.
     async fn exec(
         &self,
         request: Request<Streaming<wire::ExecRequest>>,
@@ -277,14 +277,14 @@ impl Peer for FakePeer {
     }
 }
 
-/// A cluster with a task on a node whose agent is a [`FakePeer`].
+/// Starts a cluster with one task, on a node whose agent is a [`FakePeer`].
 async fn with_task() -> (Lab, FakePeer, FakeAgent) {
     let lab = Lab::start();
     let peer = FakePeer::default();
     let mut agent = FakeAgent::attach_with(&lab, peer.serve(&lab, "node-1").await).await;
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
-    // A node that has been silent for half a second gets no task.
+    // A node without a heartbeat for half a second gets no tasks.
     agent.beat(1).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
     (lab, peer, agent)
@@ -400,6 +400,6 @@ async fn a_node_gives_an_import_no_name_of_its_own() {
     ] {
         let archive = tokio_stream::iter([wire::ImportImageRequest { message: Some(Part::Start(start)) }]);
         let refused = client.import(archive).await.unwrap_err();
-        assert!(refused.message().contains("\"size:0\", which wasn't asked for"), "{refused}");
+        assert!(refused.message().contains("unexpected image name \"size:0\""), "{refused}");
     }
 }

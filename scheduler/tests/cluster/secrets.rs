@@ -1,4 +1,4 @@
-//! Who gets the values of secrets, and what the schedulers' disks have of them.
+//! Tests of access control for secret values, and of encryption at rest.
 
 use crate::lab::Lab;
 use dray_proto::authority::SECRETS_KEY_FILE;
@@ -16,7 +16,7 @@ async fn put(lab: &Lab, value: &str) -> Result<(), Status> {
     SecretsClient::new(lab.admin(lab.leader().await)).put(request).await.map(drop)
 }
 
-/// Waits until storing a value ends as expected.
+/// Retries storing a secret until the result satisfies `is_expected`.
 async fn until_put(lab: &Lab, is_expected: fn(&Result<(), Status>) -> bool) {
     for _ in 0..200 {
         if is_expected(&put(lab, "hunter2").await) {
@@ -52,19 +52,19 @@ async fn values_are_on_no_disk_and_for_no_idle_node() {
     let disk = text_below(&lab.data_dir(3));
     assert!(
         disk.contains("PutSecret") && disk.contains("\"former\""),
-        "the search sees no log, or no snapshot"
+        "the search should cover both the log and a snapshot"
     );
     for form in ["hunter2", "aHVudGVy", "104,117,110,116"] {
-        assert!(!disk.contains(form), "the disk has {form}");
+        assert!(!disk.contains(form), "found the plaintext {form} on disk");
     }
 
     fs::write(lab.path(SECRETS_KEY_FILE), [b'b'; 64]).unwrap();
     lab.run(3);
-    until_put(&lab, |put| put.as_ref().is_err_and(|refused| refused.message().contains("same secrets.key")))
+    until_put(&lab, |put| put.as_ref().is_err_and(|refused| refused.message().contains("different secrets.key")))
         .await;
 }
 
-/// All files below a directory, and what they have compressed.
+/// Returns the contents of all files under `path` as text, including decompressed zstd data.
 fn text_below(path: &std::path::Path) -> String {
     const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
     if path.is_dir() {
@@ -72,7 +72,7 @@ fn text_below(path: &std::path::Path) -> String {
     }
     let (bytes, mut unpacked) = (fs::read(path).unwrap(), Vec::new());
     if let Some(start) = bytes.windows(4).position(|four| four == ZSTD_MAGIC) {
-        // What follows the frame is an error to the decoder.
+        // Ignore errors: the decoder fails on the bytes after the frame.
         let _ = zstd::stream::copy_decode(&bytes[start..], &mut unpacked);
     }
     String::from_utf8_lossy(&[bytes, unpacked].concat()).into()

@@ -1,4 +1,4 @@
-//! Sessions with agents.
+//! Tests of agent sessions, heartbeats and leases.
 
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{Lab, until, workload};
@@ -44,14 +44,14 @@ async fn a_silent_node_is_lost_and_its_tasks_start_elsewhere() {
     let leader = lab.leader().await;
     WorkloadsClient::new(lab.admin(leader)).apply(workload("redis", 1)).await.unwrap();
     let first =
-        until("a place", || async { Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty()) });
+        until("the task to be scheduled", || async { Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty()) });
     let first = first.await;
     let [one, two] = &mut agents;
     let (silent, other) = if first == "node-1" { (one, two) } else { (two, one) };
     silent.until(|assignment| assignment.tasks.len() == 1 && !assignment.peers.is_empty()).await;
     silent.report_running().await;
-    // The leader has to be in touch with half of the nodes that the silent one
-    // knows, so it has to say that it knows the other.
+    // To declare a node lost, the leader must reach half of the nodes that the node knows. So the silent node
+    // must first confirm that it knows the other node.
     silent.beat(1).await.unwrap();
     for sequence in 1.. {
         other.beat(sequence).await.unwrap();
@@ -62,7 +62,7 @@ async fn a_silent_node_is_lost_and_its_tasks_start_elsewhere() {
     }
     let moved = task(&lab, "redis-0").await;
     assert!(moved.node != first && moved.epoch == 2, "{moved:?}");
-    assert!(silent.beat(2).await.is_err(), "a lost session never counts again");
+    assert!(silent.beat(2).await.is_err(), "the session of a lost node must stay closed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,7 +79,7 @@ async fn only_the_leader_serves_agents_and_only_as_themselves() {
     let lab = Lab::start();
     let (leader, follower) = (lab.leader().await, lab.follower().await);
     let attach = async |scheduler, holder, says| -> Status {
-        FakeAgent::attach_as(&lab, scheduler, holder, hello(says)).await.err().expect("it is refused")
+        FakeAgent::attach_as(&lab, scheduler, holder, hello(says)).await.err().expect("the attach should be rejected")
     };
     let refused = attach(follower, "dray://node/node-1", "node-1").await;
     assert_eq!(details(&refused).reason, "NotLeader");
@@ -102,7 +102,7 @@ async fn an_agent_goes_on_with_the_next_leader() {
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     agent.beat(1).await.unwrap();
     assert_eq!(agent.assignment.tasks.len(), 1);
-    assert_eq!(task(&lab, "redis-0").await.epoch, 1, "it was not touched");
+    assert_eq!(task(&lab, "redis-0").await.epoch, 1, "the task should not have been rescheduled");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,7 +119,7 @@ async fn a_leader_that_was_asleep_extends_no_lease() {
         status.into_inner().schedulers.iter().any(|s| s.leader && s.id != sleeper).then_some(())
     })
     .await;
-    // It finds this heartbeat when it wakes up, and still believes that it leads.
+    // The old leader receives this heartbeat when it resumes, while it still believes that it is the leader.
     agent.say(Message::Heartbeat(wire::Heartbeat { sequence: 2, generation: 0 })).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     lab.signal(sleeper, "CONT");
@@ -135,10 +135,10 @@ async fn a_leader_without_a_majority_acknowledges_nothing() {
     let followers: Vec<u64> = lab.ids().into_iter().filter(|id| *id != leader).collect();
     followers.iter().for_each(|id| lab.signal(*id, "STOP"));
     let refused = agent.beat(1).await.unwrap_err();
-    assert_eq!(details(&refused).reason, "NotLeader", "it steps down: {refused:?}");
+    assert_eq!(details(&refused).reason, "NotLeader", "the leader should step down: {refused:?}");
     let mut client = WorkloadsClient::new(lab.admin(leader));
     let refused = client.apply(workload("redis", 0)).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     followers.iter().for_each(|id| lab.signal(*id, "CONT"));
-    until("a majority", || async { client.clone().apply(workload("redis", 0)).await.ok() }).await;
+    until("a quorum", || async { client.clone().apply(workload("redis", 0)).await.ok() }).await;
 }

@@ -1,4 +1,4 @@
-//! Figures, next to what the disk itself can do at the same time. Run with
+//! Benchmarks, with the disk's raw sync latency as a baseline. Run with
 //! `cargo test --release -p dray-scheduler --test cluster speed -- --ignored --nocapture`.
 
 use crate::agent::{FakeAgent, hello};
@@ -16,14 +16,14 @@ fn scale(name: &str, replicas: u32) -> wire::ScaleWorkloadRequest {
     wire::ScaleWorkloadRequest { name: name.into(), replicas, ..Default::default() }
 }
 
-/// The p50, the p99 and the largest of some durations.
+/// Formats the p50, p99 and maximum of the durations.
 fn percentiles(mut took: Vec<Duration>) -> String {
     took.sort();
     let at = |percent: usize| took[(took.len() - 1) * percent / 100];
     format!("p50 {:?}, p99 {:?}, max {:?}", at(50), at(99), at(100))
 }
 
-/// What one sync costs: overwriting zeros, and growing a file.
+/// Measures raw `fdatasync` latency when overwriting preallocated space, and when growing a file.
 fn raw_syncs(directory: &Path) -> [String; 2] {
     [true, false].map(|filled| {
         let file = File::create(directory.join("raw")).unwrap();
@@ -41,7 +41,7 @@ fn raw_syncs(directory: &Path) -> [String; 2] {
     })
 }
 
-/// Writes one after another; how long each took.
+/// Performs `count` sequential writes and returns their latencies.
 async fn one_at_a_time(channel: Channel, count: u32) -> Vec<Duration> {
     let mut client = WorkloadsClient::new(channel);
     let mut took = Vec::new();
@@ -54,7 +54,7 @@ async fn one_at_a_time(channel: Channel, count: u32) -> Vec<Duration> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures; needs a quiet machine and a release build"]
+#[ignore = "benchmark; needs an idle machine and a release build"]
 async fn speed_of_commits() {
     let lab = Lab::start_for_figures();
     let leader = lab.leader().await;
@@ -85,7 +85,7 @@ async fn speed_of_commits() {
     println!("raw fdatasync, overwriting, afterwards: {overwriting}");
 }
 
-/// A node with room for everything.
+/// Attaches a node with practically unlimited capacity.
 async fn large_node(lab: &Lab, name: &str) -> FakeAgent {
     let capacity = wire::Quantities {
         cpu_millis: Some(1 << 40),
@@ -96,14 +96,14 @@ async fn large_node(lab: &Lab, name: &str) -> FakeAgent {
     FakeAgent::attach_with(lab, wire::Hello { capacity: Some(capacity), ..hello(name) }).await
 }
 
-/// How many tasks have a node.
+/// Returns the number of tasks that are scheduled on a node.
 async fn placed(channel: Channel) -> Option<u32> {
     let list = NodesClient::new(channel).list(wire::ListRequest::default()).await.ok()?;
     Some(list.into_inner().nodes.iter().map(|node| node.tasks).sum())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures; needs a quiet machine and a release build"]
+#[ignore = "benchmark; needs an idle machine and a release build"]
 async fn speed_of_placing() {
     let lab = Lab::start_for_figures();
     let mut agents = Vec::new();
@@ -127,7 +127,7 @@ async fn speed_of_placing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures; needs a quiet machine and a release build"]
+#[ignore = "benchmark; needs an idle machine and a release build"]
 async fn speed_of_failover() {
     let mut lab = Lab::start_for_figures();
     let _agent = large_node(&lab, "node-1").await;
@@ -152,5 +152,5 @@ async fn speed_of_failover() {
         lab.run(leader);
         until("the old leader to be back", || async { placed(lab.admin(leader)).await }).await;
     }
-    println!("leader killed, placing again after: {}", percentiles(took));
+    println!("time from leader kill to next placement: {}", percentiles(took));
 }

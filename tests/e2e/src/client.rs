@@ -1,8 +1,8 @@
 //! A Redis client that increments one counter over one TCP connection.
 //!
-//! It never reconnects. Every reply must be exactly one more than the last:
-//! a lost, repeated or forgotten increment is an error, and so is a reset. How
-//! long each reply took is kept, so that a migration's stall can be told.
+//! The client never reconnects. Every reply must be exactly one more than the last, so a lost, duplicated or
+//! rolled-back increment is an error, as is a connection reset. Slow replies are recorded to measure a
+//! migration's downtime.
 
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sched::{CloneFlags, setns};
@@ -16,51 +16,51 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Replies that took less are not kept one by one.
+/// Replies faster than this are not recorded individually.
 const STALL: Duration = Duration::from_millis(5);
-/// A reply that takes longer is an error.
 const REPLY_LIMIT: Duration = Duration::from_secs(60);
 const CONNECT_LIMIT: Duration = Duration::from_secs(20);
-/// Between two requests: a busy loop would take the processor from what it measures.
+/// Delay between requests. A busy loop would take CPU time from the system under test.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// What to count, and for how long at most.
+/// Configuration of a counter client.
 #[derive(Debug, Clone)]
 pub struct Job {
-    /// The network namespace to connect from; the caller's if not given.
+    /// The network namespace to connect from. Defaults to the caller's.
     pub netns: Option<PathBuf>,
-    /// Where Redis listens.
+    /// Address of the Redis server.
     pub address: SocketAddr,
-    /// The counter's key.
+    /// Redis key of the counter.
     pub key: String,
-    /// It stops by itself after this.
+    /// Maximum run time, after which the client stops by itself.
     pub limit: Duration,
 }
 
-/// What happened so far.
+/// What a client has observed so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
-    /// Replies that were right.
+    /// Number of correct replies.
     pub requests: u64,
     /// The counter's last value.
     pub last: u64,
-    /// What went wrong; the first error ends the counting.
+    /// Errors seen. The counter client stops at its first error.
     pub errors: Vec<String>,
     /// Replies that took 5 ms or longer.
     pub stalls: Vec<Stall>,
 }
 
-/// A reply that was slow.
+/// A reply that took 5 ms or longer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stall {
-    /// When the request was sent, in microseconds since 1970.
+    /// When the request was sent, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// Until the reply was there.
+    /// Time until the reply arrived, in microseconds.
     pub took_us: u64,
 }
 
 impl Tally {
-    /// The longest stall that overlaps a span of time (µs since 1970), in microseconds; zero if none was kept.
+    /// Returns the latency of the slowest reply that overlaps a time range, or zero if none was recorded. All
+    /// values are in microseconds, and the range is in Unix time.
     #[must_use]
     pub fn longest_stall_us(&self, from_us: u64, until_us: u64) -> u64 {
         let overlapping =
@@ -69,7 +69,7 @@ impl Tally {
     }
 }
 
-/// A client at work on a thread of its own.
+/// A counter client running on its own thread.
 #[derive(Debug)]
 pub struct Counting {
     stop: Arc<AtomicBool>,
@@ -78,10 +78,8 @@ pub struct Counting {
 }
 
 impl Counting {
-    /// Connects, and counts until told to stop; returns after the first reply.
-    ///
-    /// # Errors
-    /// When no connection or no first reply could be had within 20 s.
+    /// Connects and increments the counter until stopped. Returns after the first reply, or fails if none
+    /// arrives within 20 s.
     pub fn start(job: Job) -> Result<Counting> {
         let stop = Arc::new(AtomicBool::new(false));
         let tally = Arc::new(Mutex::new(Tally::default()));
@@ -98,33 +96,30 @@ impl Counting {
         Ok(counting)
     }
 
-    /// How it stands.
+    /// Returns a snapshot of the client's statistics.
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits for replies that were not there at the time of the call.
-    ///
-    /// # Errors
-    /// When there were none for `limit`, or the client failed.
+    /// Waits up to `limit` for replies to new requests. Fails if the client has seen an error.
     pub fn goes_on(&self, limit: Duration) -> Result<()> {
         let before = self.tally().requests;
-        crate::wait::until("the client to go on counting", limit, || {
+        crate::wait::until("the client to make progress", limit, || {
             let tally = self.tally();
             ensure!(tally.errors.is_empty(), "{}", tally.errors.join("; "));
-            ensure!(!self.ended(), "the client has ended by itself: its time was up");
+            ensure!(!self.ended(), "client stopped because it reached its time limit");
             Ok((tally.requests > before + 1).then_some(()))
         })
     }
 
-    /// Whether the counting has ended, by an error or by its limit.
+    /// Returns whether the client has stopped because of an error or its time limit.
     #[must_use]
     pub fn ended(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// Stops and gives the result, errors included.
+    /// Stops the client and returns its statistics, including errors.
     #[must_use]
     pub fn stop(mut self) -> Tally {
         self.join();
@@ -134,7 +129,7 @@ impl Counting {
     fn join(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic there has left its trace already, and no further request.
+            // A panic in the thread has already been printed, and stops further requests.
             let _ = thread.join();
         }
     }
@@ -146,7 +141,7 @@ impl Drop for Counting {
     }
 }
 
-/// The thread.
+/// Body of the client thread. Records any error in the statistics.
 fn count(job: &Job, stop: &AtomicBool, tally: &Mutex<Tally>) {
     if let Err(error) =
         connected(job.netns.as_deref(), job.address).and_then(|stream| converse(job, stream, stop, tally))
@@ -157,19 +152,14 @@ fn count(job: &Job, stop: &AtomicBool, tally: &Mutex<Tally>) {
     }
 }
 
-/// Enters a network namespace with this thread only.
-///
-/// # Errors
-/// When it is gone, or for want of rights.
+/// Moves the calling thread into a network namespace.
 pub fn enter(netns: &Path) -> Result<()> {
-    let file = File::open(netns).with_context(|| format!("open {}", netns.display()))?;
-    setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("enter {}", netns.display()))
+    let file = File::open(netns).with_context(|| format!("failed to open network namespace {}", netns.display()))?;
+    setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("failed to enter network namespace {}", netns.display()))
 }
 
-/// Enters the namespace with this thread only, and connects; the service may just be starting.
-///
-/// # Errors
-/// When there is no connection within 20 s.
+/// Moves the calling thread into `netns` and connects. Retries for up to 20 s, because the server may still
+/// be starting.
 pub fn connected(netns: Option<&Path>, address: SocketAddr) -> Result<TcpStream> {
     netns.map_or(Ok(()), enter)?;
     let stream = crate::wait::until(&format!("a connection to {address}"), CONNECT_LIMIT, || {
@@ -181,7 +171,7 @@ pub fn connected(netns: Option<&Path>, address: SocketAddr) -> Result<TcpStream>
     Ok(stream)
 }
 
-/// Request and reply in turns.
+/// Sends `INCR` requests one at a time and checks each reply.
 fn converse(job: &Job, mut stream: TcpStream, stop: &AtomicBool, tally: &Mutex<Tally>) -> Result<()> {
     let mut replies = BufReader::new(stream.try_clone()?);
     let request = format!("*2\r\n$4\r\nINCR\r\n${}\r\n{}\r\n", job.key.len(), job.key);
@@ -189,7 +179,7 @@ fn converse(job: &Job, mut stream: TcpStream, stop: &AtomicBool, tally: &Mutex<T
     let mut last = None;
     while !stop.load(Ordering::Relaxed) && Instant::now() < deadline {
         let (at_us, began) = (now_us(), Instant::now());
-        stream.write_all(request.as_bytes()).context("send")?;
+        stream.write_all(request.as_bytes()).context("failed to send a request")?;
         let value = read_integer(&mut replies)?;
         let took = began.elapsed();
         ensure!(last.is_none_or(|last| value == last + 1), "the counter went from {last:?} to {value}");
@@ -209,19 +199,16 @@ fn record(tally: &Mutex<Tally>, value: u64, at_us: u64, took: Duration) {
     }
 }
 
-/// Reads `:<number>\r\n`.
-///
-/// # Errors
-/// When something else comes, or nothing.
+/// Reads a Redis integer reply (`:<number>\r\n`).
 pub fn read_integer(replies: &mut impl BufRead) -> Result<u64> {
     let mut line = String::new();
-    let length = replies.read_line(&mut line).context("receive")?;
+    let length = replies.read_line(&mut line).context("failed to receive a reply")?;
     ensure!(length > 0, "the connection was closed");
     let number = line.strip_prefix(':').and_then(|rest| rest.trim_end().parse().ok());
-    number.ok_or_else(|| anyhow!("not a number: {line:?}"))
+    number.ok_or_else(|| anyhow!("expected an integer reply, got {line:?}"))
 }
 
-/// Microseconds since 1970.
+/// Returns the current time in microseconds since the Unix epoch.
 #[must_use]
 pub fn now_us() -> u64 {
     micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
@@ -236,7 +223,7 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    /// Answers with the given numbers, then closes.
+    /// Starts a server that sends the given replies and then closes the connection.
     fn serve(replies: &'static [&'static str]) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -267,7 +254,7 @@ mod tests {
             (&[":7\r\n", ":8\r\n"][..], 2, "after 8: the connection was closed"),
             (&[":7\r\n", ":7\r\n"], 1, "after 7: the counter went from Some(7) to 7"),
             (&[":7\r\n", ":9\r\n"], 1, "after 7: the counter went from Some(7) to 9"),
-            (&["-LOADING\r\n"], 0, "after 0: not a number: \"-LOADING\\r\\n\""),
+            (&["-LOADING\r\n"], 0, "after 0: expected an integer reply, got \"-LOADING\\r\\n\""),
         ] {
             let tally = run(replies);
             assert_eq!((tally.requests, tally.errors.as_slice()), (requests, &[error.to_owned()][..]));

@@ -1,4 +1,4 @@
-//! One cluster, through the commands a user has.
+//! A test cluster, controlled through `clusterctl` as a user would.
 
 pub mod audit;
 pub mod disks;
@@ -22,23 +22,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// How long anything that needs no waiting may take.
+/// Timeout for operations that should complete promptly.
 const SOON: Duration = Duration::from_secs(30);
-/// A client ends by itself after this, whatever becomes of the test. Longer than any test takes.
+/// Time after which a client stops even if its test hangs. Longer than any test takes.
 const CLIENT_LIMIT: Duration = Duration::from_secs(60 * 60);
-/// How many lines of each log a failure shows.
+/// Number of lines of each daemon's log to print when a test fails.
 const LOG_TAIL: usize = 60;
 
-/// How many of each, and with which timing.
+/// The number of schedulers and nodes in a test cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
-    /// Voters.
+    /// Number of schedulers, all of them Raft voters.
     pub schedulers: u8,
-    /// Nodes.
     pub nodes: u8,
 }
 
-/// A running cluster; stopped and removed when dropped.
+/// A running test cluster, stopped and removed on drop.
 #[derive(Debug)]
 pub struct Cluster {
     layout: Layout,
@@ -47,23 +46,18 @@ pub struct Cluster {
     simulates_next: bool,
     marks: Marks,
     pub(crate) baseline: Baseline,
-    /// Held as long as the cluster runs.
+    /// Lock on the cluster's name, held while the cluster runs.
     _lock: File,
 }
 
-/// Starts a cluster, runs `body`, and looks whether everything is as it should be: each task runs exactly once
-/// during its life, and nothing of the cluster is left after it. A failure shows the daemons' logs.
-///
-/// # Errors
-/// The body's, or what is not as it should be.
+/// Starts a cluster, runs `body`, and tears the cluster down. Checks that each task runs exactly once after
+/// `body`, and that nothing leaks after teardown. Prints the daemons' logs on failure.
 pub fn with(name: &str, size: Size, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     run(name, size, Hardware::default(), body)
 }
 
-/// As [`with`], and the tasks of each node are limited to so much CPU and memory, written as in a manifest.
-///
-/// # Errors
-/// As for [`with`].
+/// Like [`with`], but limits the CPU and memory available to each node's tasks. The limits use manifest
+/// syntax.
 pub fn with_limits(
     name: &str,
     size: Size,
@@ -78,17 +72,14 @@ pub fn with_limits(
     )
 }
 
-/// How the nodes differ from those of a plain `local up`.
+/// How the nodes differ from the defaults of `clusterctl local up`.
 #[derive(Debug, Clone, Copy, Default)]
 struct Hardware<'a> {
     disk_mib: Option<u64>,
     flags: &'a [&'a str],
 }
 
-/// As [`with`], and each node has a disk of its own, so large.
-///
-/// # Errors
-/// As for [`with`].
+/// Like [`with`], but gives each node its own filesystem of `disk_mib` MiB.
 pub fn with_disks(
     name: &str,
     size: Size,
@@ -107,9 +98,9 @@ fn run(
     let lock = lock(name)?;
     let before = Machine::look();
     let mut cluster = Cluster::start(name, size, hardware, lock)?;
-    let result = body(&mut cluster).and_then(|()| cluster.audit().context("after the test"));
+    let result = body(&mut cluster).and_then(|()| cluster.audit().context("audit after the test failed"));
     if let Err(error) = &result {
-        // First: a report may be cut short.
+        // Print the error first, because long output may be truncated.
         eprintln!("{error:#}");
         cluster.tell_story();
     }
@@ -120,45 +111,40 @@ fn run(
     before.same_as_now(&marks)
 }
 
-/// Where these clusters live; one directory each.
+/// Returns the directory that holds the test clusters, one subdirectory each.
 #[must_use]
 pub fn home() -> PathBuf {
     "/var/lib/dray/e2e".into()
 }
 
-/// One cluster of each name at a time: a test that is started twice doesn't end the first one's.
+/// Locks a cluster name, so that a second run of a test waits instead of tearing down the first run's
+/// cluster.
 fn lock(name: &str) -> Result<File> {
     let home = home();
     std::fs::create_dir_all(&home).with_context(|| home.display().to_string())?;
-    let lock = File::create(home.join(format!("{name}.lock"))).context("open the lock")?;
-    lock.lock().with_context(|| format!("wait until the other cluster {name} has ended"))?;
+    let lock = File::create(home.join(format!("{name}.lock"))).context("failed to create the cluster's lock file")?;
+    lock.lock().with_context(|| format!("failed to lock cluster name {name}"))?;
     Ok(lock)
 }
 
-/// A program that was built together with this one.
-///
-/// # Errors
-/// When it isn't there.
+/// Returns the path of a workspace binary from the same build as the running executable.
 pub fn program(name: &str) -> Result<PathBuf> {
-    let own = std::env::current_exe().context("find the own program")?;
+    let own = std::env::current_exe().context("failed to find the current executable")?;
     let dirs = own.ancestors().skip(1).take(2);
     let found = dirs.map(|dir| dir.join(name)).find(|path| path.is_file());
-    found.ok_or_else(|| anyhow!("{name} is not beside {}: build the whole workspace first", own.display()))
+    found.ok_or_else(|| anyhow!("{name} not found next to {}; build the whole workspace first", own.display()))
 }
 
-/// The directory of the programs that were built together with this one.
-///
-/// # Errors
-/// When `clusterctl` isn't there.
+/// Returns the directory with the workspace binaries from the same build as the running executable.
 pub fn built_programs() -> Result<PathBuf> {
     let clusterctl = program("clusterctl")?;
-    Ok(clusterctl.parent().context("clusterctl is in no directory")?.to_owned())
+    Ok(clusterctl.parent().context("path of clusterctl has no parent directory")?.to_owned())
 }
 
 impl Cluster {
-    /// Starts one in a directory of its own, and waits until all its nodes are ready.
+    /// Starts a cluster in its own directory, and waits until all nodes are ready.
     fn start(name: &str, size: Size, hardware: Hardware<'_>, lock: File) -> Result<Cluster> {
-        // All names follow from the path without links.
+        // The cluster's resource names are derived from the canonical path.
         let dir = home().canonicalize()?.join(name);
         let layout = Layout { dir, schedulers: size.schedulers, nodes: size.nodes };
         let failpoints = layout.dir.join("failpoints");
@@ -170,24 +156,21 @@ impl Cluster {
             baseline: Baseline::default(),
             _lock: lock,
         };
-        // Left by a run that was killed.
+        // Clean up after an earlier run that was killed.
         cluster.down()?;
         std::fs::create_dir_all(failpoints)?;
         if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
         }
         cluster.up_with(hardware.flags).inspect_err(|_| cluster.tell_story())?;
-        // Most tests decide themselves where tasks run.
+        // Disable the load balancer, because most tests control placement themselves.
         cluster.ctl(&["balancer", "--mode", "off"])?;
         cluster.marks = Marks::of(&cluster)?;
         cluster.baseline = Baseline::of(&cluster)?;
         Ok(cluster)
     }
 
-    /// Starts what isn't running, and waits until all nodes are ready.
-    ///
-    /// # Errors
-    /// When a process doesn't start or a node doesn't get ready.
+    /// Starts any daemons that aren't running, and waits until all nodes are ready.
     pub fn up(&self) -> Result<()> {
         self.up_with(&[])
     }
@@ -206,9 +189,9 @@ impl Cluster {
         })
     }
 
-    /// Stops and removes everything.
+    /// Stops the cluster and removes its directory.
     fn down(&self) -> Result<()> {
-        // Before the directories that they are in.
+        // Unmount the disks before removing the directories that contain them.
         disks::unmount_all(self.data_dirs());
         self.ctl(&["local", "down"])?;
         match std::fs::remove_dir_all(self.dir()) {
@@ -217,53 +200,46 @@ impl Cluster {
         }
     }
 
-    /// Where nodes keep what outlives them.
+    /// Returns each node's data directory.
     fn data_dirs(&self) -> impl Iterator<Item = PathBuf> {
         (1..=self.layout.nodes).map(|number| self.layout.data_dir(Member::node(number)))
     }
 
-    /// Where everything of the cluster is.
+    /// Returns the cluster's layout: its members and their paths.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// The cluster's directory.
+    /// Returns the cluster's root directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.layout.dir
     }
 
-    /// The member of this name, which need not be one of this cluster's.
-    ///
-    /// # Errors
-    /// When no member of any cluster has this name.
+    /// Parses a member name such as `node-1`. The member need not exist in this cluster.
     pub fn member(&self, name: &str) -> Result<Member> {
-        Member::parse(name).with_context(|| format!("no member of a cluster is called {name:?}"))
+        Member::parse(name).with_context(|| format!("invalid cluster member name {name:?}"))
     }
 
-    /// What a scheduler or an agent has logged.
-    ///
-    /// # Errors
-    /// When its log can't be read.
+    /// Reads the log of a scheduler or node agent.
     pub fn log(&self, daemon: &str) -> Result<String> {
         let path = self.layout.log(self.member(daemon)?);
         std::fs::read_to_string(&path).with_context(|| path.display().to_string())
     }
 
-    /// While this is a directory, CRIU logs everything there.
+    /// Returns the path for verbose CRIU logs. Creating this directory enables them.
     #[must_use]
     pub fn criu_logs(&self) -> PathBuf {
         self.dir().join("criu-logs")
     }
 
-    /// The nodes' names.
     #[must_use]
     pub fn node_names(&self) -> Vec<String> {
         (1..=self.layout.nodes).map(|number| Member::node(number).to_string()).collect()
     }
 
-    /// All processes' names.
+    /// Returns the names of all members that run a daemon.
     #[must_use]
     pub fn daemon_names(&self) -> Vec<String> {
         let members = self.layout.members().into_iter();
@@ -272,58 +248,43 @@ impl Cluster {
 
     // --- clusterctl
 
-    /// Runs `clusterctl` and gives what it printed.
-    ///
-    /// # Errors
-    /// When it fails, with what it said.
+    /// Runs `clusterctl` and returns its stdout. On failure, the error contains its stderr.
     pub fn ctl(&self, arguments: &[&str]) -> Result<String> {
         self.ctl_with(arguments, b"")
     }
 
-    /// As [`Cluster::ctl`], with bytes on its standard input.
-    ///
-    /// # Errors
-    /// When it fails, with what it said.
+    /// Like [`Cluster::ctl`], but writes `input` to stdin.
     pub fn ctl_with(&self, arguments: &[&str], input: &[u8]) -> Result<String> {
         let output = self.ctl_output(arguments, input)?;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "clusterctl {}: {}", arguments.join(" "), said.trim());
+        ensure!(output.status.success(), "clusterctl {} failed: {}", arguments.join(" "), said.trim());
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Runs `clusterctl`, which must fail with exit code 1, and gives what it said.
-    ///
-    /// # Errors
-    /// When it doesn't fail, or in another way.
+    /// Runs `clusterctl`, expects exit code 1, and returns its stderr.
     pub fn ctl_refused(&self, arguments: &[&str], input: &[u8]) -> Result<String> {
         let output = self.ctl_output(arguments, input)?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         let line = arguments.join(" ");
         let printed = String::from_utf8_lossy(&output.stdout);
         let code = output.status.code();
-        ensure!(code == Some(1), "clusterctl {line}: {} and said {said:?}, {printed:?}", output.status);
+        ensure!(code == Some(1), "clusterctl {line}: expected exit code 1, got {}; stderr: {said:?}, stdout: {printed:?}", output.status);
         Ok(said)
     }
 
-    /// Runs `clusterctl` to its end.
-    ///
-    /// # Errors
-    /// When it can't be run.
+    /// Runs `clusterctl` to completion and returns its output, whatever the exit status.
     pub fn ctl_output(&self, arguments: &[&str], input: &[u8]) -> Result<Output> {
-        let mut child = self.command(arguments)?.stdin(Stdio::piped()).spawn().context("start clusterctl")?;
-        let mut stdin = child.stdin.take().context("a pipe was asked for")?;
+        let mut child = self.command(arguments)?.stdin(Stdio::piped()).spawn().context("failed to start clusterctl")?;
+        let mut stdin = child.stdin.take().context("stdin of clusterctl is not piped")?;
         let input = input.to_owned();
-        // It may refuse before it has read everything.
+        // Ignore write errors: clusterctl may exit before it has read all input.
         let writer = std::thread::spawn(move || drop(stdin.write_all(&input)));
-        let output = child.wait_with_output().context("wait for clusterctl")?;
-        writer.join().map_err(|_| anyhow!("the writer panicked"))?;
+        let output = child.wait_with_output().context("failed to wait for clusterctl")?;
+        writer.join().map_err(|_| anyhow!("stdin writer thread panicked"))?;
         Ok(output)
     }
 
-    /// `clusterctl` for this cluster, with its output in pipes, not started.
-    ///
-    /// # Errors
-    /// When it wasn't built.
+    /// Builds a `clusterctl` command for this cluster, with stdout and stderr piped.
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = Command::new(&self.clusterctl);
         command.envs(self.simulates_next.then_some(SIMULATE_NEXT));
@@ -338,156 +299,109 @@ impl Cluster {
 
     fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
         let text = self.ctl(&["get", kind, "-o", "json"])?;
-        let list: List<T> = serde_json::from_str(&text).with_context(|| format!("{kind}: {text}"))?;
+        let list: List<T> = serde_json::from_str(&text).with_context(|| format!("failed to parse the list of {kind}: {text}"))?;
         Ok(list.items)
     }
 
-    /// All tasks.
-    ///
-    /// # Errors
-    /// When the cluster doesn't answer.
+    /// Lists all tasks.
     pub fn tasks(&self) -> Result<Vec<Task>> {
         self.list("tasks")
     }
 
-    /// All nodes.
-    ///
-    /// # Errors
-    /// When the cluster doesn't answer.
+    /// Lists all nodes.
     pub fn nodes(&self) -> Result<Vec<Node>> {
         self.list("nodes")
     }
 
-    /// All migrations, oldest first.
-    ///
-    /// # Errors
-    /// When the cluster doesn't answer.
+    /// Lists all migrations, oldest first.
     pub fn migrations(&self) -> Result<Vec<Migration>> {
         self.list("migrations")
     }
 
-    /// The latest events.
-    ///
-    /// # Errors
-    /// When the cluster doesn't answer.
+    /// Lists the most recent cluster events.
     pub fn events(&self) -> Result<Vec<Event>> {
         self.list("events")
     }
 
-    /// All checkpoints.
-    ///
-    /// # Errors
-    /// When the cluster doesn't answer.
+    /// Lists all checkpoints.
     pub fn checkpoints(&self) -> Result<Vec<Checkpoint>> {
         self.list("checkpoints")
     }
 
-    /// All volumes.
-    ///
-    /// # Errors
-    /// When the cluster doesn't answer.
+    /// Lists all volumes.
     pub fn volumes(&self) -> Result<Vec<Volume>> {
         self.list("volumes")
     }
 
-    /// One checkpoint.
-    ///
-    /// # Errors
-    /// When there is none of this name.
+    /// Gets a checkpoint by name.
     pub fn checkpoint(&self, name: &str) -> Result<Checkpoint> {
         let found = self.checkpoints()?.into_iter().find(|checkpoint| checkpoint.name == name);
-        found.with_context(|| format!("there is no checkpoint {name}"))
+        found.with_context(|| format!("checkpoint {name} not found"))
     }
 
-    /// One task.
-    ///
-    /// # Errors
-    /// When there is none of this name.
+    /// Gets a task by name.
     pub fn task(&self, name: &str) -> Result<Task> {
         let found = self.tasks()?.into_iter().find(|task| task.name == name);
-        found.with_context(|| format!("there is no task {name}"))
+        found.with_context(|| format!("task {name} not found"))
     }
 
-    /// Applies a manifest.
-    ///
-    /// # Errors
-    /// When it is refused.
+    /// Applies a manifest with `clusterctl apply`.
     pub fn apply(&self, manifest: &str) -> Result<()> {
         self.ctl_with(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes()).map(drop)
     }
 
-    /// Imports an example image.
-    ///
-    /// # Errors
-    /// When it wasn't made, or is refused.
+    /// Imports an example image from `target/images`.
     pub fn import(&self, image: &str) -> Result<()> {
         let archive = repository().join("target/images").join(format!("{image}.tar"));
         ensure!(archive.is_file(), "{} is missing: run `make images`", archive.display());
         self.ctl(&["image", "import", &archive.to_string_lossy()]).map(drop)
     }
 
-    /// Waits until a task runs, and gives it.
-    ///
-    /// # Errors
-    /// When it doesn't.
+    /// Waits up to 30 s until a task is running, and returns it.
     pub fn running(&self, name: &str) -> Result<Task> {
         wait::until(&format!("{name} to run"), SOON, || {
             let task = self.task(name)?;
             let runs = task.phase == "running" && !task.node.is_empty();
-            ensure!(runs, "it is {} on {:?}: {}", task.phase, task.node, task.message);
+            ensure!(runs, "task is {} on {:?}: {}", task.phase, task.node, task.message);
             Ok(Some(task))
         })
     }
 
-    /// Starts a migration and gives its name; doesn't wait for its end.
-    ///
-    /// # Errors
-    /// When it is refused.
+    /// Starts a migration and returns its name, without waiting for it to finish.
     pub fn migrate(&self, task: &str, target: &str) -> Result<String> {
         self.migrate_with(task, target, &[])
     }
 
-    /// Requests a migration with more flags of `clusterctl migrate`, and returns its name.
-    ///
-    /// # Errors
-    /// When it is refused.
+    /// Starts a migration with extra `clusterctl migrate` flags, and returns its name.
     pub fn migrate_with(&self, task: &str, target: &str, flags: &[&str]) -> Result<String> {
         let known: Vec<String> = self.migrations()?.into_iter().map(|migration| migration.name).collect();
         self.ctl(&[&["migrate", "--no-wait", task, "--to", target], flags].concat())?;
         let new = self.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
-        Ok(new.with_context(|| format!("no new migration of {task}"))?.name)
+        Ok(new.with_context(|| format!("no new migration found for {task}"))?.name)
     }
 
-    /// Waits for a migration's end.
-    ///
-    /// # Errors
-    /// When it doesn't end within a minute.
+    /// Waits up to a minute until a migration has completed or aborted.
     pub fn migration_over(&self, name: &str) -> Result<Migration> {
-        wait::until(&format!("{name} to end"), Duration::from_secs(60), || {
+        wait::until(&format!("migration {name} to finish"), Duration::from_secs(60), || {
             let found = self.migrations()?.into_iter().find(|migration| migration.name == name);
-            let migration = found.with_context(|| format!("there is no migration {name}"))?;
-            ensure!(migration.is_over(), "it is {}", migration.phase);
+            let migration = found.with_context(|| format!("migration {name} not found"))?;
+            ensure!(migration.is_over(), "migration is in phase {}", migration.phase);
             Ok(Some(migration))
         })
     }
 
-    /// Moves a task and waits until that is done.
-    ///
-    /// # Errors
-    /// When it is refused or aborted.
+    /// Migrates a task and waits for completion. Fails if the migration is rejected or aborted.
     pub fn moved(&self, task: &str, target: &str) -> Result<Migration> {
         let migration = self.migration_over(&self.migrate(task, target)?)?;
-        ensure!(migration.phase == "cleaned", "{}: {}", migration.phase, migration.failure);
-        ensure!(self.task(task)?.node == target, "{task} is not on {target}");
+        ensure!(migration.phase == "cleaned", "migration ended in phase {}: {}", migration.phase, migration.failure);
+        ensure!(self.task(task)?.node == target, "{task} is not on {target} after its migration");
         Ok(migration)
     }
 
     // --- processes
 
-    /// Starts a node's agent again, with more in its configuration: keys at its beginning, or tables at its end.
-    ///
-    /// # Errors
-    /// When it doesn't run, or doesn't start.
+    /// Adds TOML to a node agent's config and restarts the agent. Top-level keys are prepended, and tables
+    /// are appended.
     pub fn configure(&self, node: &str, text: &str) -> Result<()> {
         let path = self.layout.config(self.member(node)?);
         let old = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -495,18 +409,15 @@ impl Cluster {
         std::fs::write(&path, new).with_context(|| path.display().to_string())?;
         self.kill(node)?;
         self.ctl(&["local", "start", node])?;
-        wait::settled(&format!("{node} to run again"), SOON, || self.pid(node).map(drop))
+        wait::settled(&format!("{node} to restart"), SOON, || self.pid(node).map(drop))
     }
 
-    /// The process of a scheduler or an agent.
-    ///
-    /// # Errors
-    /// When it doesn't run.
+    /// Returns the PID of a running scheduler or node agent.
     pub fn pid(&self, daemon: &str) -> Result<i32> {
         match process::daemons_of(&self.layout.member_dir(self.member(daemon)?)).as_slice() {
             [pid] => Ok(*pid),
-            [] => bail!("{daemon} does not run"),
-            several => bail!("{daemon} runs more than once: {several:?}"),
+            [] => bail!("{daemon} is not running"),
+            several => bail!("{daemon} has multiple processes: {several:?}"),
         }
     }
 
@@ -515,58 +426,43 @@ impl Cluster {
         self.simulates_next = simulates;
     }
 
-    /// Ends a scheduler or an agent as systemd does, and starts it again.
-    ///
-    /// # Errors
-    /// When it doesn't run, or doesn't start.
+    /// Stops a scheduler or node agent with SIGTERM, as systemd would, and starts it again.
     pub fn restart(&self, daemon: &str) -> Result<()> {
         let pid = self.pid(daemon)?;
         self.ctl(&["local", "kill", daemon, "--signal", "TERM"])?;
-        wait::settled(&format!("{daemon} to end"), SOON, || {
-            ensure!(self.pid(daemon).ok() != Some(pid), "it still runs");
+        wait::settled(&format!("{daemon} to exit"), SOON, || {
+            ensure!(self.pid(daemon).ok() != Some(pid), "daemon is still running");
             Ok(())
         })?;
         self.ctl(&["local", "start", daemon])?;
-        wait::settled(&format!("{daemon} to run again"), SOON, || self.pid(daemon).map(drop))
+        wait::settled(&format!("{daemon} to restart"), SOON, || self.pid(daemon).map(drop))
     }
 
-    /// Kills a scheduler or an agent with SIGKILL.
-    ///
-    /// # Errors
-    /// When it doesn't run.
+    /// Kills a scheduler or node agent with SIGKILL.
     pub fn kill(&self, daemon: &str) -> Result<()> {
         process::kill_hard(self.pid(daemon)?)
     }
 
-    /// Waits until a node's agent has found an instance that doesn't say how it is.
-    ///
-    /// # Errors
-    /// When it hasn't within half a minute.
+    /// Waits up to 30 s until a node's agent logs that an instance is silent (doesn't report its state).
     pub fn finds_silent(&self, node: &str) -> Result<()> {
-        wait::settled("the agent to find it silent", SOON, || {
-            ensure!(self.log(node)?.contains("stage=Silent"), "not yet");
+        wait::settled("the agent to detect a silent instance", SOON, || {
+            ensure!(self.log(node)?.contains("stage=Silent"), "agent has not logged a silent instance");
             Ok(())
         })
     }
 
-    /// The scheduler that leads.
-    ///
-    /// # Errors
-    /// When there is none within 20 s.
+    /// Waits up to 20 s for a Raft leader, and returns its name.
     pub fn leader(&self) -> Result<String> {
         self.leader_after("")
     }
 
-    /// The scheduler that leads now that another has been killed.
-    ///
-    /// # Errors
-    /// When there is none within 20 s.
+    /// Waits up to 20 s for a Raft leader other than `killed`, and returns its name.
     pub fn leader_after(&self, killed: &str) -> Result<String> {
         wait::until("a leader", Duration::from_secs(20), || {
-            // The exit code is 1 while a scheduler or a node is missing.
+            // Ignore the exit code, which is 1 while a scheduler or node is down.
             let output = self.ctl_output(&["cluster", "status", "-o", "json"], b"")?;
             let status: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-            let schedulers = status["schedulers"].as_array().context("no schedulers in the status")?;
+            let schedulers = status["schedulers"].as_array().context("cluster status lists no schedulers")?;
             let leaders = schedulers.iter().filter(|scheduler| scheduler["leader"] == true);
             let mut names =
                 leaders.filter_map(|leader| Some(format!("scheduler-{}", leader["id"].as_u64()?)));
@@ -574,18 +470,12 @@ impl Cluster {
         })
     }
 
-    /// A file that stands for a node's network namespace.
-    ///
-    /// # Errors
-    /// As for [`Cluster::member`].
+    /// Returns the path of a node's network namespace file.
     pub fn netns(&self, node: &str) -> Result<PathBuf> {
         Ok(self.layout.netns(self.member(node)?))
     }
 
-    /// A Redis client inside a node's network, counting on a task.
-    ///
-    /// # Errors
-    /// When it gets no first reply.
+    /// Starts a Redis counter client for `task` in the network namespace of node `from`.
     pub fn count(&self, task: &str, from: &str) -> Result<Counting> {
         Counting::start(Job {
             netns: Some(self.netns(from)?),
@@ -595,15 +485,12 @@ impl Cluster {
         })
     }
 
-    /// Sets a failpoint.
-    ///
-    /// # Errors
-    /// When the file can't be written.
+    /// Sets a failpoint on a node. Dropping the returned guard removes it.
     pub fn failpoint(&self, node: &str, point: Point, action: Action) -> Result<Failpoint> {
         Failpoint::set(&self.dir().join("failpoints"), node, point, action)
     }
 
-    /// Prints what a person wants to see when something went wrong.
+    /// Prints the cluster's objects and the tail of each daemon's log, for debugging a failure.
     fn tell_story(&self) {
         for kind in ["tasks", "nodes", "migrations", "events"] {
             let said = self.ctl(&["get", kind, "-o", "wide"]).unwrap_or_else(|error| format!("{error:#}\n"));
@@ -611,7 +498,7 @@ impl Cluster {
         }
         for daemon in self.daemon_names() {
             let log = self.log(&daemon).unwrap_or_else(|error| format!("{error:#}"));
-            // Raft's own remarks fill pages.
+            // Skip the raft crate's own messages, which are very verbose.
             let lines: Vec<&str> = log.lines().filter(|line| !line.contains(" slog: ")).collect();
             let tail = &lines[lines.len().saturating_sub(LOG_TAIL)..];
             eprintln!("--- {daemon}\n{}", tail.join("\n"));
@@ -622,12 +509,12 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if let Err(error) = self.down() {
-            eprintln!("stop the cluster in {}: {error:#}", self.dir().display());
+            eprintln!("failed to stop the cluster in {}: {error:#}", self.dir().display());
         }
     }
 }
 
-/// The root of this repository.
+/// Returns the root directory of this repository.
 #[must_use]
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

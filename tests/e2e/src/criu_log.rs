@@ -1,31 +1,31 @@
-//! CRIU's log as a story: what it was at when nothing was logged for long.
+//! Profiles CRIU from its log, by finding the longest gaps between timestamped lines.
 
 use std::fmt;
 
-/// The line with which CRIU asks who called it, and waits for an answer.
+/// The line that CRIU logs when it sends an RPC notification to its caller and waits for the response.
 const ASKS: &str = "RPC";
 
-/// A stretch of time that begins with one line and ends with the next.
+/// The interval between two consecutive log lines.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Gap {
-    /// When it began, in milliseconds since CRIU was asked.
+    /// Start of the gap, in milliseconds since CRIU received its request.
     pub at_ms: f64,
-    /// How long it lasted, in milliseconds.
+    /// Length of the gap, in milliseconds.
     pub took_ms: f64,
-    /// The line before it.
+    /// The log line before the gap.
     pub after: String,
-    /// The line at its end.
+    /// The log line after the gap.
     pub until: String,
 }
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let after = if self.after == ASKS { "CRIU waits for us" } else { &self.after };
+        let after = if self.after == ASKS { "CRIU waits for Dray" } else { &self.after };
         write!(f, "{:>7.1} ms at {:>7.1}: {after} ... {}", self.took_ms, self.at_ms, self.until)
     }
 }
 
-/// The stretches between the timed lines of a log, the longest first. There are times only in a log of everything.
+/// Returns the gaps between a log's timestamped lines, longest first. Only verbose logs have timestamps.
 #[must_use]
 pub fn gaps(log: &str) -> Vec<Gap> {
     let lines: Vec<(f64, &str)> = log.lines().filter_map(timed).collect();
@@ -38,7 +38,7 @@ fn gap((at_ms, after): (f64, &str), (end_ms, until): (f64, &str)) -> Gap {
     Gap { at_ms, took_ms: end_ms - at_ms, after: after.to_owned(), until: until.to_owned() }
 }
 
-/// Milliseconds and text of a line as `(00.012345)     12: text`.
+/// Parses a line such as `(00.012345)     12: text` into milliseconds and text.
 fn timed(line: &str) -> Option<(f64, &str)> {
     let (seconds, text) = line.strip_prefix('(')?.split_once(')')?;
     Some((seconds.parse::<f64>().ok()? * 1e3, text.trim()))
@@ -55,7 +55,7 @@ mod tests {
         let expected = [
             " 1000.0 ms at     2.0: 12: b ... RPC",
             "    1.0 ms at     1.0: a ... 12: b",
-            "    0.1 ms at  1002.0: CRIU waits for us ... c",
+            "    0.1 ms at  1002.0: CRIU waits for Dray ... c",
         ];
         assert_eq!(told, expected);
         assert_eq!(gaps("Warn  (criu/x.c:1): no time"), []);

@@ -1,7 +1,7 @@
-//! Clients that connect, say one line, hear it back and hang up, without a pause.
+//! Connection churn: clients that repeatedly connect, send one line, read the echo and disconnect.
 //!
-//! A migration finds some of them in every state a connection can be in: half open, not accepted yet, with a line under
-//! way, closing. None may see an error.
+//! A migration catches their connections in every state: half-open, in the accept queue, with data in flight,
+//! or closing. No client may see an error.
 
 use crate::client::enter;
 use anyhow::{Context, Result, ensure};
@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Whatever takes longer is an error.
+/// Timeout for each connect, read and write.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Between two calls of one client.
+/// Delay between two connections of one client.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Clients at work on threads of their own.
+/// A set of clients that keep opening short-lived connections, one thread each.
 #[derive(Debug)]
 pub struct Dialling {
     shared: Arc<Shared>,
@@ -33,10 +33,7 @@ struct Shared {
 }
 
 impl Dialling {
-    /// So many clients call an address from a network namespace.
-    ///
-    /// # Errors
-    /// When a thread can't be started.
+    /// Starts `clients` clients that connect to `address` from a network namespace.
     pub fn start(netns: &Path, address: SocketAddr, clients: usize) -> Result<Dialling> {
         let shared = Arc::new(Shared::default());
         let mut threads = Vec::new();
@@ -48,18 +45,18 @@ impl Dialling {
         Ok(Dialling { shared, threads })
     }
 
-    /// How many calls went well.
+    /// Returns the number of successful connections so far.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.shared.calls.load(Ordering::Relaxed)
     }
 
-    /// Stops, and gives the errors there were.
+    /// Stops the clients and returns their errors.
     #[must_use]
     pub fn stop(self) -> Vec<String> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
-            // A panic there has left its trace already.
+            // A panic in the thread has already been printed.
             let _ = thread.join();
         }
         self.shared.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -81,19 +78,19 @@ fn keep_calling(netns: &Path, address: SocketAddr, client: usize, shared: &Share
             Ok(()) => {
                 shared.calls.fetch_add(1, Ordering::Relaxed);
             }
-            Err(error) => fail(error.context(format!("client {client}, call {number}"))),
+            Err(error) => fail(error.context(format!("client {client}, connection {number}"))),
         }
         std::thread::sleep(PAUSE);
     }
 }
 
 fn call(address: SocketAddr, text: &str) -> Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, LIMIT).context("connect")?;
+    let mut stream = TcpStream::connect_timeout(&address, LIMIT).context("failed to connect")?;
     stream.set_read_timeout(Some(LIMIT))?;
     stream.set_write_timeout(Some(LIMIT))?;
-    writeln!(stream, "{text}").context("send")?;
+    writeln!(stream, "{text}").context("failed to send a line")?;
     let mut line = String::new();
-    let read = BufReader::new(&stream).read_line(&mut line).context("receive")?;
-    ensure!(read > 0 && line.trim_end() == text, "{line:?} instead of {text:?}");
+    let read = BufReader::new(&stream).read_line(&mut line).context("failed to receive the echo")?;
+    ensure!(read > 0 && line.trim_end() == text, "received {line:?}, expected {text:?}");
     Ok(())
 }

@@ -1,15 +1,17 @@
-//! Whole clusters of the real binaries on this machine, for tests, the demo
-//! and the figures.
+//! Runs complete clusters of the real binaries on this machine, for the end-to-end tests, the demo and the
+//! benchmark.
 //!
-//! [`cluster`] starts and stops one through `clusterctl local`; [`client`] is
-//! the Redis client that must not notice anything; [`faults`] breaks things at
-//! a known point, and [`link`] slows nodes' links down; [`load`] is a program that knows what every byte of it must be,
-//! and its client; [`soak`] moves all of them while everything goes wrong; [`stage`] has a real program and its client's
-//! container, and [`postgres`] what pgbench and SQL say of one; [`audit`] looks at what really runs, past everything the
-//! cluster says of itself; [`leaks`] compares the machine before and after.
+//! - [`cluster`] starts and stops a cluster through `clusterctl local`.
+//! - [`client`] is a Redis client that must see no errors during migrations.
+//! - [`faults`] injects faults at known points, and [`link`] limits the nodes' bandwidth.
+//! - [`load`] packages and queries `dray-load`, a workload that verifies its own state.
+//! - [`soak`] runs random migrations with random faults.
+//! - [`stage`] runs a real application with a client container, and [`postgres`] verifies PostgreSQL with
+//!   pgbench and SQL.
+//! - [`audit`] checks what actually runs on the nodes, independently of what the cluster reports.
+//! - [`leaks`] compares the host's resources before and after a test.
 //!
-//! Nothing here sleeps for a result: [`wait`] polls for a condition until a
-//! deadline.
+//! The harness doesn't sleep for results: [`wait`] polls a condition until a deadline.
 
 pub mod client;
 pub mod cluster;

@@ -1,23 +1,22 @@
-//! Slower links between the nodes of a local cluster: token buckets in the nodes' own network namespaces.
+//! Limits the bandwidth between the nodes of a local cluster, with a token bucket filter in each node's
+//! network namespace.
 
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// A node's link to the others (`container-network` makes it).
+/// The interface that connects a node to the others (created by `container-network`).
 const LINK: &str = "eth0";
 
-/// All nodes' links are slower as long as this lives.
+/// A bandwidth limit on all nodes' links, removed on drop.
 #[derive(Debug)]
 pub struct Shaped {
     namespaces: Vec<String>,
 }
 
 impl Shaped {
-    /// Lets each node send at this rate at most; as a switch does, it queues for 10 ms and then drops.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Limits each node's egress to `rate`. Like a switch, the link queues packets for 10 ms and then drops
+    /// them.
     pub fn all(cluster: &Cluster, rate: &str) -> Result<Shaped> {
         let mut shaped = Shaped { namespaces: Vec::new() };
         for node in cluster.node_names() {
@@ -41,12 +40,12 @@ impl Drop for Shaped {
 }
 
 fn tc(namespace: &str, arguments: &[&str]) -> Result<()> {
-    let output = Command::new("nsenter").args([namespace, "tc"]).args(arguments).output().context("tc")?;
+    let output = Command::new("nsenter").args([namespace, "tc"]).args(arguments).output().context("failed to run tc")?;
     ensure!(output.status.success(), "tc {arguments:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
 
-/// Bytes per second of a rate as `1gbit`.
+/// Converts a tc rate such as `1gbit` to bytes per second.
 #[must_use]
 pub fn bytes_per_second(rate: &str) -> Option<f64> {
     let (number, unit) = rate.split_at(rate.find(|c: char| !c.is_ascii_digit())?);

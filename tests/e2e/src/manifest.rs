@@ -1,19 +1,16 @@
-//! The manifests that tests apply.
+//! Workload manifests for tests.
 
 use crate::cluster::repository;
 use crate::load::IMAGE;
 use anyhow::{Context, Result};
 
-/// The example of Redis, as users get it.
-///
-/// # Errors
-/// When the file can't be read.
+/// Reads the Redis example manifest that ships to users.
 pub fn redis_example() -> Result<String> {
     let path = repository().join("examples/redis.yaml");
     std::fs::read_to_string(&path).with_context(|| path.display().to_string())
 }
 
-/// Redis, with little memory and a short time for each migration.
+/// Returns a Redis manifest with a small memory limit and the given migration timeout.
 #[must_use]
 pub fn redis(replicas: u32, timeout: &str) -> String {
     format!(
@@ -36,7 +33,7 @@ spec:
     )
 }
 
-/// A shell script in the busybox image.
+/// Returns a manifest that runs a shell script in the busybox image.
 #[must_use]
 pub fn shell(name: &str, replicas: u32, script: &str) -> String {
     let script = serde_json::Value::from(script);
@@ -63,7 +60,7 @@ spec:
     )
 }
 
-/// One task with a Python program that runs as root.
+/// Returns a manifest for one task that runs a Python script as root.
 #[must_use]
 pub fn python(name: &str, program: &str) -> String {
     let container = serde_json::json!({
@@ -81,7 +78,8 @@ spec:
     )
 }
 
-/// `dray-load` with these arguments and so much memory at most; `migration` is the policy, as in a manifest.
+/// Returns a manifest that runs `dray-load` with `arguments` and a memory limit. `migration` is the migration
+/// policy in YAML.
 #[must_use]
 pub fn load(name: &str, replicas: u32, arguments: &[&str], memory_mib: u64, migration: &str) -> String {
     let arguments = serde_json::Value::from(arguments.to_vec());
@@ -107,11 +105,11 @@ spec:
     )
 }
 
-/// The same workload, whose updates don't wait for `minReady`.
+/// Sets `minReady` to zero in a manifest, so that rolling updates don't wait.
 #[must_use]
 pub fn hurried(manifest: &str) -> String {
     format!("{manifest}  update: {{ minReady: 0s }}\n")
 }
 
-/// Prints a number that grows by one ten times a second, and ends when asked to.
+/// A shell script that prints an incrementing counter ten times per second and exits on SIGTERM.
 pub const COUNT: &str = "trap 'exit 0' TERM; n=0; while true; do n=$((n+1)); echo count $n; sleep 0.1; done";

@@ -1,29 +1,29 @@
-//! PostgreSQL under pgbench: whatever a client was told is done is there, once.
+//! Runs PostgreSQL under pgbench and verifies that every acknowledged transaction is stored exactly once.
 //!
-//! pgbench keeps its connections for as long as it works and never makes one again. Each of its transactions adds one
-//! amount to an account, a teller and a branch, and a row to the history, so that SQL can tell whether all of it is there.
+//! pgbench keeps its connections open and never reconnects. Each transaction adds the same amount to an
+//! account, a teller and a branch, and inserts a history row, so a SQL query can check consistency.
 
 use crate::client::{Stall, Tally};
 use crate::stage::Stage;
 use anyhow::{Context, Result, ensure};
 
-/// Connections that pgbench holds open.
+/// Number of connections that pgbench holds open.
 pub const CONNECTIONS: u32 = 8;
-/// Where pgbench writes a line for each transaction; there is a file for each of its threads.
+/// Path prefix of pgbench's per-transaction logs, one file per thread.
 const LOG: &str = "/tmp/transactions";
-/// Transactions that took less are not kept one by one.
+/// Transactions faster than this are not recorded individually.
 const STALL_US: u64 = 5_000;
 
-/// What SQL says of all transactions together.
+/// The result of the SQL consistency check on pgbench's tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Books {
-    /// Accounts, tellers and branches have the same sum as the history.
+    /// Whether the account, teller and branch balances each add up to the sum of the history.
     pub balance: bool,
-    /// Rows of the history.
+    /// Number of rows in the history table.
     pub transactions: u64,
-    /// The database's size.
+    /// Size of the database.
     pub bytes: u64,
-    /// Pages that were not what their checksum says.
+    /// Number of pages that failed checksum verification.
     pub checksum_failures: u64,
 }
 
@@ -32,28 +32,23 @@ const BOOKS: &str = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = s AND
     (SELECT coalesce(sum(checksum_failures), 0) FROM pg_stat_database)
     FROM (SELECT coalesce(sum(delta), 0) AS s, count(*) AS n FROM pgbench_history) AS history";
 
-/// Where its own clients find it.
+/// Returns the connection flags for PostgreSQL's client tools.
 fn host(stage: &Stage<'_>) -> Result<String> {
     Ok(format!("-h {} -U postgres", stage.ip()?))
 }
 
-/// Waits until it answers, and makes pgbench's tables: `scale` times 100,000 accounts, 15 MB each.
-///
-/// # Errors
-/// When it doesn't answer within a minute, or pgbench fails.
+/// Waits up to a minute for PostgreSQL, then creates pgbench's tables. Each unit of `scale` adds 100,000
+/// accounts (15 MB).
 pub fn fill(stage: &Stage<'_>, scale: u32) -> Result<()> {
     let host = host(stage)?;
     stage.answers(&format!("psql {host} -c 'SELECT 1'"))?;
-    stage.run(&format!("pgbench {host} -i -q -s {scale} >/dev/null 2>&1")).context("pgbench -i").map(drop)
+    stage.run(&format!("pgbench {host} -i -q -s {scale} >/dev/null 2>&1")).context("pgbench -i failed").map(drop)
 }
 
-/// A script that lets pgbench work until the file `/tmp/stop` appears, and prints what it says at its end.
-///
-/// # Errors
-/// When the task is gone.
+/// Returns a script that runs pgbench until `/tmp/stop` exists, and then prints pgbench's summary.
 pub fn work(stage: &Stage<'_>) -> Result<String> {
     let host = host(stage)?;
-    // SIGALRM is how pgbench ends when its time is over: each connection finishes its transaction.
+    // pgbench treats SIGALRM as the end of its run time, so each connection finishes its transaction.
     Ok(format!(
         "rm -f {LOG}*
         pgbench {host} -n -c {CONNECTIONS} -j 2 -T 7200 -l --log-prefix={LOG} >/tmp/said 2>&1 & p=$!
@@ -62,27 +57,26 @@ pub fn work(stage: &Stage<'_>) -> Result<String> {
     ))
 }
 
-/// What pgbench saw, from what it printed at its end and its log of transactions; `last` is what the server holds.
-///
-/// # Errors
-/// When its words or those of the server are not understood.
+/// Builds client statistics from pgbench's summary and transaction log. `last` is the number of transactions
+/// that the server holds.
 pub fn tally(stage: &Stage<'_>, printed: &str, books: Books) -> Result<Tally> {
     let slow = stage.run(&format!("cat {LOG}.* | awk '$3 >= {STALL_US} {{ print $3, $5, $6 }}'"))?;
-    let stalls = slow.lines().map(|line| stall(line).with_context(|| format!("pgbench's log: {line:?}")));
+    let stalls = slow.lines().map(|line| stall(line).with_context(|| format!("invalid line in pgbench's log: {line:?}")));
     Ok(Tally {
-        requests: done(printed).with_context(|| format!("pgbench: {printed}"))?,
+        requests: done(printed).with_context(|| format!("no transaction count in pgbench's output: {printed}"))?,
         last: books.transactions,
         errors: complaints(printed),
         stalls: stalls.collect::<Result<_>>()?,
     })
 }
 
-/// How many transactions pgbench was told are done.
+/// Parses the number of acknowledged transactions from pgbench's summary.
 fn done(printed: &str) -> Option<u64> {
     after(printed, "number of transactions actually processed: ")?.parse().ok()
 }
 
-/// Lines in which pgbench tells of an error. It counts those of single transactions, too.
+/// Returns the lines of pgbench's output that report errors, including a nonzero count of failed
+/// transactions.
 fn complaints(printed: &str) -> Vec<String> {
     let bad = |line: &&str| {
         let line = line.to_ascii_lowercase();
@@ -94,12 +88,12 @@ fn complaints(printed: &str) -> Vec<String> {
     printed.lines().filter(bad).map(str::to_owned).collect()
 }
 
-/// The rest of the line that begins so.
+/// Returns the rest of the first line that begins with `start`.
 fn after<'t>(text: &'t str, start: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.strip_prefix(start))
 }
 
-/// From `TOOK_US SECONDS MICROSECONDS`: how long a transaction took, and when it was over.
+/// Parses `TOOK_US SECONDS MICROSECONDS`: a transaction's latency and its completion time.
 fn stall(line: &str) -> Option<Stall> {
     let mut numbers = line.split(' ').map(|word| word.parse::<u64>().ok());
     let mut next = || numbers.next().flatten();
@@ -107,16 +101,13 @@ fn stall(line: &str) -> Option<Stall> {
     Some(Stall { at_us: (seconds * 1_000_000 + micros).checked_sub(took_us)?, took_us })
 }
 
-/// Asks for the sums.
-///
-/// # Errors
-/// When it doesn't answer.
+/// Runs the SQL consistency check.
 pub fn books(stage: &Stage<'_>) -> Result<Books> {
     let answer = stage.run(&format!("psql {} -A -t -c \"{BOOKS}\"", host(stage)?))?;
-    read_books(answer.trim()).with_context(|| format!("psql: {answer}"))
+    read_books(answer.trim()).with_context(|| format!("unexpected psql output: {answer}"))
 }
 
-/// From `t|4711|80000000|0`.
+/// Parses a psql row such as `t|4711|80000000|0`.
 fn read_books(line: &str) -> Option<Books> {
     let [balance, transactions, bytes, checksum_failures] = line.split('|').collect::<Vec<_>>()[..] else {
         return None;
@@ -129,23 +120,17 @@ fn read_books(line: &str) -> Option<Books> {
     })
 }
 
-/// Every table and index has its structure, and every row is in its indexes.
-///
-/// # Errors
-/// What `pg_amcheck` says.
+/// Runs `pg_amcheck` to verify the structure of every table and index, and that every row is indexed.
 pub fn check_files(stage: &Stage<'_>) -> Result<()> {
     let check = format!("pg_amcheck {} --install-missing --heapallindexed postgres", host(stage)?);
-    stage.run(&check).context("pg_amcheck").map(drop)
+    stage.run(&check).context("pg_amcheck failed").map(drop)
 }
 
-/// Whether nothing is lost, made up or done twice.
-///
-/// # Errors
-/// What isn't as it was promised.
+/// Checks that pgbench saw no errors, and that no transaction was lost, duplicated or corrupted.
 pub fn judge(tally: &Tally, books: Books) -> Result<()> {
     ensure!(tally.errors.is_empty(), "pgbench saw errors: {}", tally.errors.join("; "));
-    ensure!(tally.last == tally.requests, "{} rows, {} acknowledged", tally.last, tally.requests);
-    ensure!(books.balance && books.checksum_failures == 0, "{books:?}");
+    ensure!(tally.last == tally.requests, "history has {} rows, but {} transactions were acknowledged", tally.last, tally.requests);
+    ensure!(books.balance && books.checksum_failures == 0, "database is inconsistent: {books:?}");
     Ok(())
 }
 

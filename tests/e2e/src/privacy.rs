@@ -1,13 +1,13 @@
-//! What a local user without privileges can read of a node: the environment of tasks, their logs and their files are nobody
-//! else's business.
+//! Checks that unprivileged local users can't read a node's files, such as tasks' environments, logs and
+//! data.
 
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// Lists, as root, what lies below the node's run directory and below each part of its data directory, and tries to read it
-/// as nobody. An installation's data directory can be searched by all users, a local cluster's can't: so each part is looked
-/// at from within.
+/// Script that lists the files under the node's run directory and data subdirectories as root, and prints
+/// those that `nobody` can read. It starts inside each subdirectory, because a production data directory is
+/// world-searchable but a local cluster's isn't.
 const READ_AS_NOBODY: &str = r#"
 for dir in /run/dray "$1"/*/; do
     cd "$dir"
@@ -18,18 +18,15 @@ done
 true"#;
 
 impl Cluster {
-    /// No file of a node can be read by an ordinary user.
-    ///
-    /// # Errors
-    /// When one can, with its name.
+    /// Checks that no file of a node is readable by an unprivileged user.
     pub(crate) fn audit_privacy(&self, node: &str) -> Result<()> {
         let namespace = format!("--mount=/proc/{}/ns/mnt", self.pid(node)?);
         let data_dir = self.data_dir(node)?;
         let mut command = Command::new("nsenter");
         command.args([&namespace, "sh", "-euc", READ_AS_NOBODY, "sh"]).arg(data_dir);
-        let output = command.output().context("nsenter")?;
+        let output = command.output().context("failed to run nsenter")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        ensure!(output.stdout.is_empty(), "any user can read {}", String::from_utf8_lossy(&output.stdout));
+        ensure!(output.stdout.is_empty(), "found world-readable files: {}", String::from_utf8_lossy(&output.stdout));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The processes of this machine, from `/proc`.
+//! Inspects and signals this machine's processes through `/proc`.
 
 use anyhow::{Context, Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -8,18 +8,17 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-/// A process at one moment.
+/// A snapshot of one process.
 #[derive(Debug, Clone)]
 pub struct Process {
-    /// Its id.
     pub pid: i32,
-    /// Its command line.
+    /// The command line.
     pub arguments: Vec<String>,
-    /// Its cgroup in each hierarchy.
+    /// The process's cgroup path in each hierarchy.
     pub cgroups: Vec<PathBuf>,
 }
 
-/// All processes, without kernel threads and zombies.
+/// Lists all processes, excluding kernel threads and zombies.
 #[must_use]
 pub fn all() -> Vec<Process> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -27,7 +26,7 @@ pub fn all() -> Vec<Process> {
     pids.filter_map(read).collect()
 }
 
-/// One process; `None` when it is gone, a zombie or a kernel thread.
+/// Reads one process. Returns `None` if it has exited, or is a zombie or kernel thread.
 fn read(pid: i32) -> Option<Process> {
     let dir = PathBuf::from(format!("/proc/{pid}"));
     let line = std::fs::read(dir.join("cmdline")).ok().filter(|line| !line.is_empty())?;
@@ -48,35 +47,35 @@ impl std::fmt::Display for Process {
 }
 
 impl Process {
-    /// Whether it is a daemon whose configuration file is below `dir`.
+    /// Returns whether this process is a daemon whose config file is under `dir`.
     #[must_use]
     pub fn is_daemon_of(&self, dir: &Path) -> bool {
         let config = self.arguments.windows(2).find(|pair| pair[0] == "--config");
         config.is_some_and(|pair| Path::new(&pair[1]).starts_with(dir))
     }
 
-    /// Whether a path below `dir` is in its command line.
+    /// Returns whether the command line contains a path under `dir`.
     #[must_use]
     pub fn names(&self, dir: &Path) -> bool {
         self.arguments.iter().any(|argument| Path::new(argument).starts_with(dir))
     }
 
-    /// The inode numbers of its network and mount namespaces.
+    /// Returns the inode numbers of the process's network and mount namespaces.
     #[must_use]
     pub fn namespaces(&self) -> BTreeSet<u64> {
         namespaces(self.pid)
     }
 }
 
-/// The daemons whose configuration files are below `dir`.
+/// Returns the PIDs of the daemons whose config files are under `dir`.
 #[must_use]
 pub fn daemons_of(dir: &Path) -> Vec<i32> {
     let daemons: Vec<Process> = all().into_iter().filter(|process| process.is_daemon_of(dir)).collect();
     originals(daemons.iter().map(|process| (process.pid, parent_of(process.pid))).collect())
 }
 
-/// Processes, given with their parents, without the children of others among them: those are about to become another
-/// program, and look like what they were forked from until then.
+/// Takes (PID, parent PID) pairs and drops the processes whose parent is also in the list. Between fork and
+/// exec, such a child looks like its parent.
 fn originals(found: Vec<(i32, Option<i32>)>) -> Vec<i32> {
     let pids: BTreeSet<i32> = found.iter().map(|(pid, _)| *pid).collect();
     let original = |(pid, parent): (i32, Option<i32>)| {
@@ -89,11 +88,11 @@ fn parent_of(pid: i32) -> Option<i32> {
     field(pid, "PPid:")?.parse().ok()
 }
 
-/// The CRIUs that a process has started.
+/// Returns the PIDs of the CRIU processes that `parent` has started.
 #[must_use]
 pub fn crius_of(parent: i32) -> Vec<i32> {
     let theirs = |process: &Process| parent_of(process.pid) == Some(parent);
-    // Once it has a request it calls itself by that.
+    // Once CRIU has received a request, its process title contains "--rpc".
     let is_criu = |process: &Process| process.arguments.iter().any(|title| title.contains("--rpc"));
     all()
         .into_iter()
@@ -102,55 +101,49 @@ pub fn crius_of(parent: i32) -> Vec<i32> {
         .collect()
 }
 
-/// How much a process has written so far, to wherever.
-///
-/// # Errors
-/// When it is gone.
+/// Returns the total bytes that a process has written to any file descriptor (`wchar`).
 pub fn written_bytes(pid: i32) -> Result<u64> {
     let path = format!("/proc/{pid}/io");
     let text = std::fs::read_to_string(&path).context(path)?;
     let written = text.lines().find_map(|line| line.strip_prefix("wchar: "));
-    Ok(written.context("wchar")?.trim().parse()?)
+    Ok(written.context("wchar not found in /proc/PID/io")?.trim().parse()?)
 }
 
-/// Whether another process traces this one.
+/// Returns whether the process is being ptraced.
 #[must_use]
 pub fn is_traced(pid: i32) -> bool {
     field(pid, "TracerPid:").is_some_and(|tracer| tracer != "0")
 }
 
-/// What `/proc/PID/status` says of something.
+/// Reads one field of `/proc/PID/status`.
 fn field(pid: i32, name: &str) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     status.lines().find_map(|line| line.strip_prefix(name)).map(|value| value.trim().to_owned())
 }
 
-/// Stops a process with SIGSTOP until this is dropped.
+/// Keeps a process stopped with SIGSTOP, and sends SIGCONT on drop.
 #[derive(Debug)]
 pub struct Stopped(OwnedFd);
 
 impl Stopped {
-    /// Stops it.
-    ///
-    /// # Errors
-    /// When it isn't there.
+    /// Sends SIGSTOP to `pid`.
     pub fn stop(pid: i32) -> Result<Stopped> {
-        let known = Pid::from_raw(pid).with_context(|| format!("no process has the id {pid}"))?;
+        let known = Pid::from_raw(pid).with_context(|| format!("invalid PID {pid}"))?;
         let process =
-            pidfd_open(known, PidfdFlags::empty()).with_context(|| format!("open process {pid}"))?;
-        pidfd_send_signal(&process, Signal::STOP).with_context(|| format!("stop {pid}"))?;
+            pidfd_open(known, PidfdFlags::empty()).with_context(|| format!("failed to open a pidfd for process {pid}"))?;
+        pidfd_send_signal(&process, Signal::STOP).with_context(|| format!("failed to send SIGSTOP to process {pid}"))?;
         Ok(Stopped(process))
     }
 }
 
 impl Drop for Stopped {
     fn drop(&mut self) {
-        // One that has ended needs nothing.
+        // The process may already have exited.
         let _ = pidfd_send_signal(&self.0, Signal::CONT);
     }
 }
 
-/// The inode numbers of a process' network and mount namespaces.
+/// Returns the inode numbers of a process's network and mount namespaces.
 #[must_use]
 pub fn namespaces(pid: i32) -> BTreeSet<u64> {
     use std::os::unix::fs::MetadataExt;
@@ -158,8 +151,9 @@ pub fn namespaces(pid: i32) -> BTreeSet<u64> {
     ["net", "mnt"].into_iter().filter_map(|kind| inode(kind).ok()).collect()
 }
 
-/// Whether a container is being killed: the init of its pid namespace is. The rest dies with that, and what was frozen
-/// stays so until it does, though the freezer no longer says so of the cgroup.
+/// Returns whether a container is being killed, that is, whether the init of its PID namespace is dying. The
+/// other processes die with it. Frozen ones stay frozen until then, although the freezer no longer reports
+/// the cgroup as frozen.
 #[must_use]
 pub fn is_init_dying(pids: &[i32]) -> bool {
     let is_init = |pid: &i32| {
@@ -170,7 +164,7 @@ pub fn is_init_dying(pids: &[i32]) -> bool {
     pids.iter().any(|pid| is_init(pid) && is_dying(*pid))
 }
 
-/// Whether a process has ended, or has a SIGKILL pending: it runs no further instruction.
+/// Returns whether a process has exited or has SIGKILL pending, so that it will execute no more instructions.
 #[must_use]
 pub fn is_dying(pid: i32) -> bool {
     let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return true };
@@ -181,7 +175,7 @@ pub fn is_dying(pid: i32) -> bool {
     ended || (pending("SigPnd:") | pending("ShdPnd:")) & (1 << 8) != 0
 }
 
-/// Whether the freezer of a process' cgroup, in either version, holds it. A process that is gone doesn't run either.
+/// Returns whether a process is frozen by the cgroup v1 or v2 freezer. Also true if the process has exited.
 #[must_use]
 pub fn is_frozen(pid: i32) -> bool {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/cgroup")) else { return true };
@@ -195,21 +189,18 @@ pub fn is_frozen(pid: i32) -> bool {
     })
 }
 
-/// Sends SIGKILL and waits until all its threads have ended. `/proc` doesn't tell when: a process without memory and
-/// command line may still be closing its files.
-///
-/// # Errors
-/// When it can't be signalled or doesn't end.
+/// Sends SIGKILL and waits up to 10 s until all threads have exited. Waits on a pidfd, because a process with
+/// no memory or command line in `/proc` may still be closing its files.
 pub fn kill_hard(pid: i32) -> Result<()> {
-    let known = Pid::from_raw(pid).with_context(|| format!("no process has the id {pid}"))?;
+    let known = Pid::from_raw(pid).with_context(|| format!("invalid PID {pid}"))?;
     let process = match pidfd_open(known, PidfdFlags::empty()) {
         Err(rustix::io::Errno::SRCH) => return Ok(()),
-        opened => opened.with_context(|| format!("open process {pid}"))?,
+        opened => opened.with_context(|| format!("failed to open a pidfd for process {pid}"))?,
     };
-    pidfd_send_signal(&process, Signal::KILL).with_context(|| format!("kill {pid}"))?;
+    pidfd_send_signal(&process, Signal::KILL).with_context(|| format!("failed to send SIGKILL to process {pid}"))?;
     let limit = Timespec { tv_sec: 10, tv_nsec: 0 };
     let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&limit)))?;
-    ensure!(ended == 1, "process {pid} has not ended 10 s after SIGKILL");
+    ensure!(ended == 1, "process {pid} did not exit within 10 s of SIGKILL");
     Ok(())
 }
 
@@ -217,7 +208,7 @@ pub fn kill_hard(pid: i32) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Found by the soak, at seed 1117.
+    /// Regression test for soak seed 1117.
     #[test]
     fn a_fork_that_has_not_become_another_program_is_no_second_daemon() {
         assert_eq!(originals(vec![(10, Some(1)), (17, Some(10))]), [10]);

@@ -1,4 +1,5 @@
-//! Debian's `docker-registry` beside a cluster, in the network namespace of its member `client`, and images for it.
+//! Runs Debian's `docker-registry` in the network namespace of a cluster's `client` member, and builds test
+//! images for it.
 
 pub mod front;
 
@@ -12,15 +13,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// The user of a registry that wants a login.
+/// Username for the private registry.
 pub const USER: &str = "alice";
-/// That user's password.
+/// Password for the private registry.
 pub const PASSWORD: &str = "open-sesame-7391";
 
-/// A running registry. It ends when this is dropped.
+/// A running image registry, killed on drop.
 #[derive(Debug)]
 pub struct Registry {
-    /// Where the registry listens.
+    /// The registry's listen address.
     pub address: SocketAddr,
     netns: PathBuf,
     process: Child,
@@ -29,24 +30,19 @@ pub struct Registry {
 /// A layer of an image.
 #[derive(Debug)]
 pub struct Layer {
-    /// The compressed archive.
+    /// The gzip-compressed layer archive.
     pub blob: Vec<u8>,
     diff_id: Digest,
 }
 
 impl Registry {
-    /// Starts a registry without TLS and login. Registries with the same directory have the same images.
-    ///
-    /// # Errors
-    /// When it doesn't start.
+    /// Starts a registry without TLS or authentication. Registries that share `dir` serve the same images.
     pub fn plain(cluster: &Cluster, dir: &Path) -> Result<Registry> {
         Registry::start(cluster, dir, 5000, json!({}))
     }
 
-    /// Starts a registry with TLS and a login. Its certificate, `registry.pem` in the directory, is its own authority.
-    ///
-    /// # Errors
-    /// When it doesn't start.
+    /// Starts a registry with TLS and basic authentication. Its self-signed certificate is `registry.pem` in
+    /// `dir`.
     pub fn private(cluster: &Cluster, dir: &Path) -> Result<Registry> {
         let ip = cluster.member("client")?.underlay();
         let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout registry.key";
@@ -76,24 +72,19 @@ impl Registry {
         command.arg(format!("--net={}", netns.display())).args(["docker-registry", "serve"]).arg(file);
         let process = command.current_dir(dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let registry = Registry { address, netns, process };
-        registry.connect().context("docker-registry must be installed")?;
+        registry.connect().context("failed to connect to the test registry; is docker-registry installed?")?;
         Ok(registry)
     }
 
-    /// How many bytes the registries' machine has sent to the cluster.
-    ///
-    /// # Errors
-    /// When the registry has ended.
+    /// Returns the number of bytes sent to the cluster from the registries' network namespace.
     pub fn sent_bytes(&self) -> Result<usize> {
         let links = std::fs::read_to_string(format!("/proc/{}/net/dev", self.process.id()))?;
         let sent = links.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().nth(8));
-        Ok(sent.context("no link")?.parse()?)
+        Ok(sent.context("eth0 not found in the registry's network namespace")?.parse()?)
     }
 
-    /// Puts an image for this processor into a plain registry, as `name:tag`. Returns its manifest's descriptor.
-    ///
-    /// # Errors
-    /// When the registry refuses.
+    /// Pushes an image for the host's architecture to a plain registry as `name:tag`. Returns the manifest's
+    /// descriptor.
     pub fn put_image(&self, reference: &str, layers: &[&Layer]) -> Result<Value> {
         let diff_ids: Vec<_> = layers.iter().map(|layer| &layer.diff_id).collect();
         let config = json!({
@@ -109,10 +100,8 @@ impl Registry {
         self.put_artifact(reference, &config, &layers.iter().map(put).collect::<Result<Vec<_>>>()?)
     }
 
-    /// Puts a configuration, and a manifest of it and of blobs that the registry has. Returns the manifest's descriptor.
-    ///
-    /// # Errors
-    /// When the registry refuses.
+    /// Pushes a config blob, and a manifest that references it and the already pushed `layers`. Returns the
+    /// manifest's descriptor.
     pub fn put_artifact(&self, reference: &str, config: &Value, layers: &[Value]) -> Result<Value> {
         let config = self.put_blob(
             reference,
@@ -125,27 +114,21 @@ impl Registry {
         )
     }
 
-    /// Puts a manifest or an index. Returns its descriptor.
-    ///
-    /// # Errors
-    /// When the registry refuses.
+    /// Pushes a manifest or an index, and returns its descriptor.
     pub fn put_manifest(&self, reference: &str, manifest: &Value) -> Result<Value> {
         let (format, bytes) =
-            (manifest["mediaType"].as_str().context("no media type")?, manifest.to_string());
+            (manifest["mediaType"].as_str().context("manifest has no mediaType")?, manifest.to_string());
         self.ask(&format!("PUT /v2/{}", reference.replace(':', "/manifests/")), format, bytes.as_bytes())?;
         Ok(descriptor(format, bytes.as_bytes()))
     }
 
-    /// Puts a blob into the repository of `name:tag`. Returns its descriptor.
-    ///
-    /// # Errors
-    /// When the registry refuses.
+    /// Pushes a blob to the repository of `name:tag`, and returns its descriptor.
     pub fn put_blob(&self, reference: &str, format: &str, bytes: &[u8]) -> Result<Value> {
         let (name, digest) = (reference.split(':').next().unwrap_or_default(), Digest::of(bytes));
         if self.ask(&format!("HEAD /v2/{name}/blobs/{digest}"), format, b"").is_err() {
             let answer = self.ask(&format!("POST /v2/{name}/blobs/uploads/"), format, b"")?;
             let place =
-                answer.lines().find_map(|line| line.strip_prefix("Location: ")).context("no place")?;
+                answer.lines().find_map(|line| line.strip_prefix("Location: ")).context("upload response has no Location header")?;
             self.ask(&format!("PUT {place}&digest={digest}"), "application/octet-stream", bytes)?;
         }
         Ok(descriptor(format, bytes))
@@ -160,7 +143,7 @@ impl Registry {
         )?;
         stream.write_all(body)?;
         stream.read_to_string(&mut answer)?;
-        ensure!(answer.starts_with("HTTP/1.0 2"), "{request}: {answer}");
+        ensure!(answer.starts_with("HTTP/1.0 2"), "{request} failed: {answer}");
         Ok(answer)
     }
 
@@ -171,26 +154,20 @@ impl Registry {
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        // The process may have ended by itself.
+        // The process may already have exited.
         let _ = self.process.kill().and_then(|()| self.process.wait());
     }
 }
 
 impl Layer {
-    /// A layer with a shell and a few commands.
-    ///
-    /// # Errors
-    /// When busybox-static isn't installed.
+    /// Builds a layer with a shell and a few commands. Requires busybox-static on the host.
     pub fn shell() -> Result<Layer> {
         Layer::made_by(
             "mkdir bin; cp /bin/busybox bin; for name in sh cat sleep true; do ln -s busybox bin/$name; done",
         )
     }
 
-    /// A layer of the files that a script makes in an empty directory.
-    ///
-    /// # Errors
-    /// When the script fails.
+    /// Builds a layer from the files that `script` creates in an empty directory.
     pub fn made_by(script: &str) -> Result<Layer> {
         let dir = tempfile::tempdir()?;
         sh(
@@ -202,23 +179,18 @@ impl Layer {
     }
 }
 
-/// Runs a script in a directory, and returns what it has printed.
-///
-/// # Errors
-/// When the script fails.
+/// Runs a shell script in `dir` and returns its stdout.
 pub fn sh(dir: &Path, script: &str) -> Result<String> {
     let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output()?;
     ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Does something on a thread in a network namespace. Threads and processes that it starts are in that namespace, too.
-///
-/// # Errors
-/// Those of the work.
+/// Runs `work` on a thread in a network namespace. Threads and processes that it starts inherit the
+/// namespace.
 pub fn inside<T: Send>(netns: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let ended = std::thread::scope(|scope| scope.spawn(|| enter(netns).and_then(|()| work())).join());
-    ended.map_err(|_| anyhow!("a thread has panicked"))?
+    ended.map_err(|_| anyhow!("network namespace thread panicked"))?
 }
 
 fn descriptor(format: &str, bytes: &[u8]) -> Value {

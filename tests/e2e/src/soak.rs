@@ -1,12 +1,12 @@
-//! Random moves of mixed programs, each with a random fault at a random moment, one after the other.
+//! Soak test: a sequence of random migrations of mixed workloads, each with a random fault at a random point.
 //!
 //! ```text
-//! plan (from a seed) -> begin the move -> strike -> heal -> over? -> every program runs once, as before -> next
+//! plan from seed -> start migration -> inject fault -> heal -> wait -> verify workloads -> next
 //! ```
 //!
-//! Every program counts for a client that notices whatever is lost, repeated or forgotten (see [`programs`]). A move that
-//! leaves anything else behind is a failure: its cluster is thrown away, with its logs kept, and the next moves go on in
-//! another one.
+//! Every workload maintains a counter, which exposes lost, duplicated or rolled-back state (see
+//! [`programs`]). If a check fails after a migration, the cluster's logs are saved and the remaining
+//! migrations run in a new cluster.
 
 mod plan;
 mod programs;
@@ -27,34 +27,34 @@ use std::time::Duration;
 use strike::Strike;
 
 const SIZE: Size = Size { schedulers: 3, nodes: 3 };
-/// Each node has a disk of its own that is so large.
+/// Size of each node's own filesystem.
 const DISK_MIB: u64 = 1024;
-/// Moves in one cluster, which is then compared with what was there before it.
+/// Number of migrations after which the cluster is torn down and the host is checked for leaks.
 const MOVES_PER_CLUSTER: u64 = 25;
-/// What `clusterctl debug bundle` is kept as, and how much of a daemon's log is in it.
+/// File name for `clusterctl debug bundle`. The bundle holds up to `BUNDLED_LOG_BYTES` of each daemon's log.
 const BUNDLE: &str = "bundle.tar.gz";
 const BUNDLED_LOG_BYTES: u64 = 8 << 20;
-/// A move may take so long, faults and all.
+/// Timeout for a migration, including injected faults.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// What to do, and where to keep what is left of failures.
+/// Configuration of a soak test run.
 #[derive(Debug, Clone)]
 pub struct Soak {
-    /// The cluster's name; one at a time.
+    /// Name of the cluster. Only one cluster of a name runs at a time.
     pub name: &'static str,
-    /// The first move's seed; each further one's is one more.
+    /// Seed of the first migration. Each later migration uses the next seed.
     pub first: u64,
-    /// How many.
+    /// Number of migrations to run.
     pub moves: u64,
-    /// A directory for each failure goes in here.
+    /// Directory that receives a subdirectory of logs for each failure.
     pub keep: PathBuf,
 }
 
 impl Soak {
-    /// Makes all moves and counts what came of them.
+    /// Runs all migrations and returns the results, reporting progress after each.
     ///
     /// # Errors
-    /// When no cluster can be started. What goes wrong with a move is in the tally.
+    /// Fails only if a cluster can't be started. Failed checks are recorded in the results.
     pub fn run(&self, said: &mut dyn FnMut(&Tally)) -> Result<Tally> {
         let mut tally = Tally::default();
         let end = self.first + self.moves;
@@ -65,7 +65,8 @@ impl Soak {
         Ok(tally)
     }
 
-    /// Makes moves until one fails or it is time for another cluster; says with which seed to go on.
+    /// Runs migrations in a new cluster until one fails its checks or `end` is reached. Returns the next
+    /// seed.
     fn in_one_cluster(
         &self,
         first: u64,
@@ -103,7 +104,7 @@ impl Soak {
     }
 }
 
-/// One move and one fault; afterwards everything is as it should be, or it is an error.
+/// Runs one migration with one fault, then checks the workloads and the cluster.
 fn move_once(cluster: &Cluster, programs: &mut Programs, step: &Step, tally: &mut Tally) -> Result<()> {
     let source = cluster.running(&step.task)?.node;
     let target = step.target(&source);
@@ -122,11 +123,11 @@ fn move_once(cluster: &Cluster, programs: &mut Programs, step: &Step, tally: &mu
         ["would change the task", "content verification failed"].iter().any(|text| failure.contains(text))
     };
     let changing = cluster.migrations()?.into_iter().find(|other| differs(&other.failure));
-    ensure!(changing.is_none(), "the comparison has found a difference: {changing:?}");
+    ensure!(changing.is_none(), "migration verification found a difference between source and target: {changing:?}");
     let after = cluster.task(&step.task)?;
     let drained = step.fault.moves_others();
     let there = if migration.phase == "cleaned" { &target } else { &source };
-    ensure!(drained || after.node == *there, "{name} {}, but it is on {}", migration.phase, after.node);
+    ensure!(drained || after.node == *there, "migration {name} is {}, but the task is on {}", migration.phase, after.node);
     tally.count(step, struck, &migration);
     Ok(())
 }
@@ -134,13 +135,14 @@ fn move_once(cluster: &Cluster, programs: &mut Programs, step: &Step, tally: &mu
 fn over(cluster: &Cluster, name: &str) -> Result<Migration> {
     let all_over = || {
         let all = cluster.migrations()?;
-        ensure!(all.iter().all(Migration::is_over), "{name} or another is under way");
-        all.into_iter().find(|migration| migration.name == name).map(Some).context("it is forgotten")
+        ensure!(all.iter().all(Migration::is_over), "{name} or another migration is still in progress");
+        all.into_iter().find(|migration| migration.name == name).map(Some).context("migration not found")
     };
-    wait::until(&format!("{name} to end"), LIMIT, all_over)
+    wait::until(&format!("migration {name} to finish"), LIMIT, all_over)
 }
 
-/// What a person needs to find out why: the bundle that a user would send, and of the daemons' logs what isn't in it.
+/// Saves debugging data for a failure: the debug bundle that a user would send, plus any daemon logs it
+/// doesn't fully contain.
 fn keep_logs(cluster: &Cluster, dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     std::fs::write(
@@ -148,7 +150,7 @@ fn keep_logs(cluster: &Cluster, dir: &Path) -> Result<()> {
         cluster.forwarding().unwrap_or_else(|error| format!("{error:#}")),
     )?;
     let bundle = dir.join(BUNDLE);
-    // Of an earlier run with the same seed: a bundle overwrites nothing.
+    // Remove the bundle of an earlier run with this seed, because `debug bundle` doesn't overwrite files.
     if bundle.exists() {
         std::fs::remove_file(&bundle).with_context(|| bundle.display().to_string())?;
     }

@@ -1,4 +1,4 @@
-//! How fast connections are made, how much goes over one, and how long names take.
+//! Measures connection rate, single-connection throughput and DNS latency.
 
 use crate::talk::ANSWER_LIMIT;
 use anyhow::{Context, Result, ensure};
@@ -11,30 +11,27 @@ use std::time::{Duration, Instant};
 
 const BLOCK: usize = 64 << 10;
 
-/// What one client gets of a server that sends everything back.
+/// The performance of one client against an echo server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Speed {
-    /// Connections that were made one after the other, each with one answer.
+    /// Sequential connections per second, each with one round trip.
     pub connects_per_s: f64,
-    /// Megabytes that went there and back over one connection.
+    /// Megabytes per second echoed over one connection.
     pub megabytes_per_s: f64,
 }
 
-/// What became of questions for a name.
+/// Results of a DNS benchmark.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Asked {
-    /// Answers per second, one question after the other.
+    /// Sequential queries answered per second.
     pub per_s: f64,
-    /// How long the 99th of a hundred took.
+    /// 99th-percentile query latency.
     pub p99_us: f64,
 }
 
-/// Measures a server, half of the time for each figure.
-///
-/// # Errors
-/// When it can't be reached, or sends something else back.
+/// Benchmarks an echo server, spending half of `how_long` on connection rate and half on throughput.
 pub fn speed(to: &str, how_long: Duration) -> Result<Speed> {
-    let to = to.to_socket_addrs().with_context(|| format!("look {to} up"))?.next().context("no address")?;
+    let to = to.to_socket_addrs().with_context(|| format!("failed to resolve {to}"))?.next().context("name resolved to no address")?;
     Ok(Speed { connects_per_s: connects(to, how_long / 2)?, megabytes_per_s: throughput(to, how_long / 2)? })
 }
 
@@ -42,12 +39,12 @@ fn connects(to: SocketAddr, how_long: Duration) -> Result<f64> {
     let (began, mut count) = (Instant::now(), 0_u32);
     while began.elapsed() < how_long {
         let mut stream = TcpStream::connect_timeout(&to, ANSWER_LIMIT)?;
-        // Closed connections would keep their ports for a minute, until there are none.
+        // Close with RST. Otherwise each port stays in TIME_WAIT for a minute, until none are left.
         setsockopt(&stream, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
         let mut answer = [0; 4];
         stream.write_all(b"dray")?;
         stream.read_exact(&mut answer)?;
-        ensure!(&answer == b"dray", "{to} answers {answer:?}");
+        ensure!(&answer == b"dray", "unexpected echo from {to}: {answer:?}");
         count += 1;
     }
     Ok(f64::from(count) / began.elapsed().as_secs_f64())
@@ -69,16 +66,14 @@ fn throughput(to: SocketAddr, how_long: Duration) -> Result<f64> {
         bytes += stream.read(&mut block)?;
     }
     let rate = f64::from(u32::try_from(bytes >> 10)?) * 1.024e-3 / began.elapsed().as_secs_f64();
-    // What is still on its way keeps the sender from ending.
+    // Drain the data in flight, which would otherwise block the sender.
     while stream.read(&mut block).is_ok_and(|length| length > 0) {}
-    sending.join().map_err(|_| anyhow::anyhow!("the sender panicked"))??;
+    sending.join().map_err(|_| anyhow::anyhow!("sender thread panicked"))??;
     Ok(rate)
 }
 
-/// Asks a resolver for the IPv4 address of a name, at least once, and for so long.
-///
-/// # Errors
-/// When it doesn't answer within a second, or knows no address.
+/// Queries a DNS server for the A record of `name`, at least once and repeatedly for `how_long`. Fails if a
+/// query takes over a second or returns no address.
 pub fn ask(server: SocketAddr, name: &str, how_long: Duration) -> Result<Asked> {
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
@@ -87,9 +82,9 @@ pub fn ask(server: SocketAddr, name: &str, how_long: Duration) -> Result<Asked> 
     while took.is_empty() || began.elapsed() < how_long {
         let asked = Instant::now();
         socket.send(&question(name))?;
-        let length = socket.recv(&mut answer).with_context(|| format!("ask {server} for {name}"))?;
-        // RFC 1035, 4.1.1: the result is in the last half byte of the flags; the number of answers follows the questions'.
-        ensure!(length > 12 && answer[3] & 15 == 0 && answer[7] > 0, "{server} knows no {name}");
+        let length = socket.recv(&mut answer).with_context(|| format!("no response from DNS server {server} for {name}"))?;
+        // RFC 1035, 4.1.1: RCODE is the low four bits of the flags, and ANCOUNT follows QDCOUNT.
+        ensure!(length > 12 && answer[3] & 15 == 0 && answer[7] > 0, "DNS server {server} returned no address for {name}");
         took.push(asked.elapsed().as_secs_f64() * 1e6);
     }
     let per_s = f64::from(u32::try_from(took.len())?) / began.elapsed().as_secs_f64();
@@ -97,7 +92,7 @@ pub fn ask(server: SocketAddr, name: &str, how_long: Duration) -> Result<Asked> 
     Ok(Asked { per_s, p99_us: took[took.len() * 99 / 100] })
 }
 
-/// A question for an IPv4 address (RFC 1035).
+/// Encodes a DNS query for an A record (RFC 1035).
 fn question(name: &str) -> Vec<u8> {
     let labels = name.split('.').flat_map(|label| {
         let length = u8::try_from(label.len()).unwrap_or(u8::MAX);

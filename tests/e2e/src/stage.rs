@@ -1,7 +1,8 @@
-//! One program that moves, and its real client in a container that stays.
+//! Test fixture for real applications: one application that is migrated, and its own client tools in a
+//! container that isn't.
 //!
-//! The client's container has the image's client programs; they are started in it with `clusterctl exec`, so that they
-//! talk to the program over the cluster's own network. What the moves of [`perform`] took goes to `target/programs.jsonl`.
+//! Clients are started in the client container with `clusterctl exec`, so they reach the application over the
+//! cluster network. [`perform`] appends the migrations' statistics to `target/programs.jsonl`.
 
 use crate::cluster::{Cluster, Size, repository, with};
 use crate::view::Migration;
@@ -13,40 +14,40 @@ use std::net::Ipv4Addr;
 use std::process::Child;
 use std::time::Duration;
 
-/// How often every program moves.
+/// Number of times each application is migrated.
 const MOVES: usize = 10;
-/// A program of 1 GiB on a busy machine.
+/// Timeout for one migration, enough for 1 GiB of memory on a busy machine.
 const MOVE_LIMIT: Duration = Duration::from_secs(180);
-/// The program runs this long between two moves.
+/// How long the application runs between two migrations.
 const REST: Duration = Duration::from_millis(700);
-/// A client's own end.
+/// How long a client may take to exit after it is asked to stop.
 const CLIENT_LIMIT: Duration = Duration::from_secs(180);
 const SIZE: Size = Size { schedulers: 1, nodes: 3 };
-/// The client's task.
+/// Name of the task that runs the clients.
 pub const CLIENT: &str = "client-0";
 
-/// What shall move.
+/// The application to migrate.
 #[derive(Debug, Clone, Copy)]
 pub struct Program<'a> {
     /// The workload's name.
     pub name: &'a str,
-    /// The image's file in `target/images`, or a program of ours.
+    /// Name of an image archive in `target/images`, or of a workspace binary.
     pub image: &'a str,
-    /// Instead of the image's entrypoint, if not empty.
+    /// Overrides the image's entrypoint, unless empty.
     pub command: &'a [&'a str],
-    /// Instead of the image's arguments, if not empty.
+    /// Overrides the image's arguments, unless empty.
     pub args: &'a [&'a str],
-    /// The limit.
+    /// The memory limit, in manifest syntax.
     pub memory: &'a str,
-    /// The image of the client's container.
+    /// The image of the client container.
     pub client: &'a str,
-    /// The downtime budget. Without one, the task moves as a user's does who has said nothing of it.
+    /// The downtime budget. If empty, the task uses the default migration policy.
     pub budget: &'a str,
-    /// Where it has its volume, if it has one.
+    /// Mount path of the application's volume. Empty for no volume.
     pub volume: &'a str,
 }
 
-/// What most programs have in common.
+/// Default settings that suit most applications.
 pub const PLAIN: Program<'static> = Program {
     name: "",
     image: "",
@@ -58,7 +59,7 @@ pub const PLAIN: Program<'static> = Program {
     volume: "",
 };
 
-/// A running program and its client's container.
+/// A running application and its client container.
 #[derive(Debug)]
 pub struct Stage<'c> {
     cluster: &'c Cluster,
@@ -66,17 +67,14 @@ pub struct Stage<'c> {
     moves: Vec<Migration>,
 }
 
-/// A client at work.
+/// A client script running in the background in the client container.
 #[derive(Debug)]
 pub struct Client<'s> {
     stage: &'s Stage<'s>,
     child: Option<Child>,
 }
 
-/// Starts a cluster with the program and its client's container, and runs `body`.
-///
-/// # Errors
-/// The body's, or that something of the program or of the cluster isn't as it should be.
+/// Starts a cluster with the application and its client container, runs `body`, and audits the cluster.
 pub fn perform(program: Program<'_>, body: impl FnOnce(&mut Stage<'_>) -> Result<()>) -> Result<()> {
     with(program.name, SIZE, |cluster| {
         let mut stage = Stage::set(cluster, program)?;
@@ -95,7 +93,7 @@ pub fn perform(program: Program<'_>, body: impl FnOnce(&mut Stage<'_>) -> Result
     })
 }
 
-/// The reference of an image made from `target/images/NAME.tar`.
+/// Returns the image reference for an archive in `target/images` or a workspace binary.
 fn reference(image: &str) -> Result<&'static str> {
     Ok(match image {
         "busybox" => "busybox:1",
@@ -108,11 +106,11 @@ fn reference(image: &str) -> Result<&'static str> {
         "python" => "python:3.11",
         "dray-load" => "load:1",
         "dray-state" => "state:1",
-        other => bail!("no image is called {other}"),
+        other => bail!("unknown test image {other}"),
     })
 }
 
-/// Imports an image that was made, or makes one of a program of ours.
+/// Imports a prebuilt image, or builds one from a workspace binary.
 fn import(cluster: &Cluster, image: &str) -> Result<()> {
     if image.starts_with("dray-") {
         cluster.import_own(image, reference(image)?)
@@ -121,7 +119,7 @@ fn import(cluster: &Cluster, image: &str) -> Result<()> {
     }
 }
 
-/// A manifest is YAML, and JSON is YAML.
+/// Returns the application's manifest as JSON, which is valid YAML.
 fn manifest(program: Program<'_>) -> Result<String> {
     let Program { name, image, command, args, memory, budget, volume, .. } = program;
     let mut container = json!({
@@ -149,7 +147,7 @@ fn manifest(program: Program<'_>) -> Result<String> {
 }
 
 impl<'c> Stage<'c> {
-    /// Imports the program's image, applies it, and starts its client's container.
+    /// Imports the images, applies the application's manifest, and starts the client container.
     fn set(cluster: &'c Cluster, program: Program<'_>) -> Result<Stage<'c>> {
         import(cluster, program.image)?;
         if program.client != program.image {
@@ -159,10 +157,8 @@ impl<'c> Stage<'c> {
         Stage::beside(cluster, &format!("{}-0", program.name), program.client)
     }
 
-    /// Starts a client's container, of an image that was imported, for a task that was applied. Waits until both run.
-    ///
-    /// # Errors
-    /// When one of them doesn't.
+    /// Starts a client container from an already imported image for an existing task, and waits until both
+    /// are running.
     pub fn beside(cluster: &'c Cluster, task: &str, image: &str) -> Result<Stage<'c>> {
         let waits = ["/bin/sh", "-c", "while true; do sleep 1; done"];
         let client = Program {
@@ -180,34 +176,23 @@ impl<'c> Stage<'c> {
         Ok(Stage { cluster, task: task.to_owned(), moves: Vec::new() })
     }
 
-    /// Where the program listens.
-    ///
-    /// # Errors
-    /// When the task is gone.
+    /// Returns the application's IP address.
     pub fn ip(&self) -> Result<Ipv4Addr> {
         Ok(self.cluster.task(&self.task)?.ip)
     }
 
-    /// Runs a client to its end, and gives what it printed.
-    ///
-    /// # Errors
-    /// When it fails, with what it said.
+    /// Runs a script in the client container and returns its stdout.
     pub fn run(&self, script: &str) -> Result<String> {
         self.cluster.ctl(&["exec", CLIENT, "--", "/bin/sh", "-c", script])
     }
 
-    /// Repeats a client until it succeeds: the program may just be starting.
-    ///
-    /// # Errors
-    /// When it doesn't within a minute.
+    /// Retries a client script for up to a minute until it succeeds, since the application may still be
+    /// starting.
     pub fn answers(&self, script: &str) -> Result<String> {
         wait::until(&format!("{script} to succeed"), Duration::from_secs(60), || self.run(script).map(Some))
     }
 
-    /// Starts a client that works until the file `/tmp/stop` appears.
-    ///
-    /// # Errors
-    /// When it can't be started.
+    /// Starts a client script in the background. The script must exit when `/tmp/stop` appears.
     pub fn client(&self, script: &str) -> Result<Client<'_>> {
         self.run("rm -f /tmp/stop")?;
         let child = self.cluster.command(&["exec", CLIENT, "--", "/bin/sh", "-c", script])?.spawn()?;
@@ -215,50 +200,42 @@ impl<'c> Stage<'c> {
         Ok(Client { stage: self, child: Some(child) })
     }
 
-    /// Starts a client that is repeated for as long as the program moves, moves the program ten times, and gives
-    /// what the client printed. Every other migration has `verify: contents`; only the others are timed.
-    ///
-    /// # Errors
-    /// When a move fails, or the client does.
+    /// Migrates the application ten times while a client script runs, and returns the client's stdout. Every
+    /// second migration uses `verify: contents`, and only the others are timed.
     pub fn moved_under(&mut self, script: &str) -> Result<String> {
         let client = self.client(script)?;
         let moves = (0..MOVES).map(|number| {
             let moved = self
                 .move_once(if number % 2 == 0 { "state" } else { "contents" })
-                .with_context(|| format!("move {}", number + 1));
+                .with_context(|| format!("migration {} failed", number + 1));
             std::thread::sleep(REST);
             moved
         });
         let moves: Result<Vec<Migration>> = moves.collect();
-        // What the client says explains why a move failed, too.
+        // Attach the client's output, which also helps explain a failed migration.
         let said = client.end();
-        self.moves = moves.with_context(|| format!("the client: {said:?}"))?.into_iter().step_by(2).collect();
+        self.moves = moves.with_context(|| format!("client output: {said:?}"))?.into_iter().step_by(2).collect();
         said
     }
 
-    /// Tries to move it once, and gives why that was refused. It runs where it ran.
-    ///
-    /// # Errors
-    /// When it moves, or doesn't go on as before.
+    /// Attempts a migration that must abort, and returns the abort reason. Checks that the task stays on its
+    /// node without a restart.
     pub fn refused(&self) -> Result<String> {
         let before = self.cluster.task(&self.task)?;
         let migration = self.attempt("state")?;
-        ensure!(migration.phase == "aborted", "{}: it moved", migration.name);
+        ensure!(migration.phase == "aborted", "expected migration {} to abort, but it completed", migration.name);
         let after = self.cluster.task(&self.task)?;
-        ensure!(after.node == before.node && after.restarts == 0 && after.epoch == before.epoch, "{after:?}");
+        ensure!(after.node == before.node && after.restarts == 0 && after.epoch == before.epoch, "aborted migration changed the task: {after:?}");
         println!("{}", migration.failure);
         Ok(migration.failure)
     }
 
-    /// Moves it to a node that isn't the client's.
+    /// Migrates the application to a node other than the client's, and checks that the migration completed.
     fn move_once(&self, verify: &str) -> Result<Migration> {
         self.completed(self.attempt(verify)?)
     }
 
-    /// Drains the node that it is on, and waits until it has moved.
-    ///
-    /// # Errors
-    /// When something stays on that node, or it isn't moved by exactly one migration.
+    /// Drains the application's node, and checks that exactly one migration moved the application.
     pub fn drained(&self) -> Result<Migration> {
         let before = self.cluster.task(&self.task)?;
         let known: Vec<String> =
@@ -267,57 +244,52 @@ impl<'c> Stage<'c> {
         self.cluster.ctl(&["drain", &before.node, "--timeout", &limit])?;
         let mut new = self.cluster.migrations()?;
         new.retain(|migration| migration.task == self.task && !known.contains(&migration.name));
-        let [migration] = &new[..] else { bail!("not one migration of {}: {new:?}", self.task) };
+        let [migration] = &new[..] else { bail!("expected exactly one migration of {}, found {new:?}", self.task) };
         self.completed(self.over(&migration.name)?)
     }
 
-    /// Migrates it to a node that isn't the client's, whatever comes of it.
+    /// Migrates the application to a node other than the client's, and returns the migration whether it
+    /// completed or aborted.
     fn attempt(&self, verify: &str) -> Result<Migration> {
         let task = self.cluster.task(&self.task)?;
         let busy = self.cluster.task(CLIENT)?.node;
         let free = self.cluster.node_names().into_iter().find(|node| *node != task.node && *node != busy);
         self.over(&self.cluster.migrate_with(
             &self.task,
-            &free.context("a third node")?,
+            &free.context("cluster needs a third node")?,
             &["--verify", verify],
         )?)
     }
 
-    /// Waits for a migration's end.
+    /// Waits until a migration has completed or aborted.
     fn over(&self, name: &str) -> Result<Migration> {
-        wait::until(&format!("{name} to end"), MOVE_LIMIT, || {
+        wait::until(&format!("migration {name} to finish"), MOVE_LIMIT, || {
             let found = self.cluster.migrations()?.into_iter().find(|migration| migration.name == name);
-            let migration = found.with_context(|| format!("there is no migration {name}"))?;
-            ensure!(migration.is_over(), "it is {}", migration.phase);
+            let migration = found.with_context(|| format!("migration {name} not found"))?;
+            ensure!(migration.is_over(), "migration is in phase {}", migration.phase);
             Ok(Some(migration))
         })
     }
 
-    /// It was moved, and runs there as before.
+    /// Checks that the migration completed and that the task runs on the target without a restart.
     fn completed(&self, migration: Migration) -> Result<Migration> {
-        ensure!(migration.phase == "cleaned", "{}: {}", migration.phase, migration.failure);
+        ensure!(migration.phase == "cleaned", "migration ended in phase {}: {}", migration.phase, migration.failure);
         let after = self.cluster.task(&self.task)?;
         let runs = after.node == migration.target && after.restarts == 0 && after.phase == "running";
-        ensure!(runs, "{after:?}");
+        ensure!(runs, "task was restarted or is not running on the target: {after:?}");
         Ok(migration)
     }
 
-    /// The last line the program wrote.
-    ///
-    /// # Errors
-    /// When the log can't be read.
+    /// Returns the last line of the application's log.
     pub fn last_line(&self) -> Result<String> {
         Ok(self.cluster.ctl(&["logs", &self.task, "--tail", "1"])?.trim().to_owned())
     }
 
-    /// Waits until the program, which writes lines, has written two more.
-    ///
-    /// # Errors
-    /// When it doesn't within 30 s.
+    /// Waits until the application has logged two more lines, allowing 30 s for each. Returns the last line.
     pub fn goes_on(&self) -> Result<String> {
         let mut seen = self.last_line()?;
         for _line in 0..2 {
-            seen = wait::until("the program to go on", Duration::from_secs(30), || {
+            seen = wait::until("the application to log another line", Duration::from_secs(30), || {
                 let line = self.last_line()?;
                 Ok((line != seen && !line.is_empty()).then_some(line))
             })?;
@@ -325,7 +297,7 @@ impl<'c> Stage<'c> {
         Ok(seen)
     }
 
-    /// Says what the moves took.
+    /// Prints the migrations' statistics and appends them to `target/programs.jsonl`.
     fn report(&self, name: &str) -> Result<()> {
         let mut freezes: Vec<u64> = self.moves.iter().map(|migration| migration.freeze_us / 1000).collect();
         freezes.sort_unstable();
@@ -346,14 +318,12 @@ impl<'c> Stage<'c> {
 }
 
 impl Client<'_> {
-    /// Asks the client to stop, and gives what it printed.
-    ///
-    /// # Errors
-    /// When it doesn't end, its exit code isn't 0, or it complains.
+    /// Asks the client to stop and returns its stdout. Fails if the client doesn't exit, exits with an error,
+    /// or wrote to stderr.
     pub fn end(mut self) -> Result<String> {
         self.stage.run("touch /tmp/stop")?;
-        let mut child = self.child.take().context("it was started")?;
-        let ended = wait::until("the client to end", CLIENT_LIMIT, || Ok(child.try_wait()?.map(drop)));
+        let mut child = self.child.take().context("client is not running")?;
+        let ended = wait::until("the client to exit", CLIENT_LIMIT, || Ok(child.try_wait()?.map(drop)));
         if ended.is_err() {
             child.kill()?;
         }
@@ -361,8 +331,8 @@ impl Client<'_> {
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
         let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
         ended.with_context(|| format!("{said}{complaint}"))?;
-        ensure!(output.status.success(), "the client: {}: {said}{complaint}", output.status);
-        ensure!(complaint.trim().is_empty(), "the client complains: {complaint}{said}");
+        ensure!(output.status.success(), "client failed with {}: {said}{complaint}", output.status);
+        ensure!(complaint.trim().is_empty(), "client wrote to stderr: {complaint}{said}");
         Ok(said)
     }
 }
@@ -370,7 +340,7 @@ impl Client<'_> {
 impl Drop for Client<'_> {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Its container ends with the cluster; this is only the command that waits for it.
+            // This kills only `clusterctl exec`. The client container is removed with the cluster.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,5 +1,5 @@
-//! Many connections at once over which numbers go there and back. What each end does is simple, so that whatever goes wrong is the
-//! network's fault.
+//! An echo server and client that exchange numbers over many connections at once. Both ends are trivial, so
+//! any error points to the network.
 
 use anyhow::{Context, Result};
 use nix::errno::Errno;
@@ -10,50 +10,47 @@ use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-/// The image's name.
+/// Name of the `dray-talk` image.
 pub const IMAGE: &str = "talk:1";
 
-/// Longer than any move may take.
+/// Timeout for a TCP reply, longer than any migration may take.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-/// How long a datagram's answer is waited for. Then it is lost.
+/// Time after which an unanswered datagram counts as lost.
 const DATAGRAM_LIMIT: Duration = Duration::from_millis(500);
-/// Between two rounds.
+/// Delay between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Most errors that are told.
+/// Maximum number of errors to record.
 const ERRORS_MAX: usize = 5;
 
-/// What became of some connections.
+/// The results of an echo client run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Said {
-    /// How many there were.
+    /// Number of connections opened.
     pub connections: usize,
-    /// Where they led, as the sockets say.
+    /// The distinct peer addresses of the connections.
     pub peers: Vec<SocketAddr>,
-    /// How often a number went over each, there and back.
+    /// Number of round trips on each connection.
     pub rounds: u64,
-    /// How long the slowest round took.
+    /// Duration of the slowest round.
     pub longest_ms: u64,
-    /// Datagrams that weren't answered in time.
+    /// Number of datagrams that got no reply in time.
     pub lost: u64,
-    /// What went wrong.
+    /// The errors that the client saw.
     pub errors: Vec<String>,
 }
 
-/// Sends everything back that comes to a port, for ever.
-///
-/// # Errors
-/// When the port can't be used.
+/// Runs a TCP and UDP echo server on `port` forever.
 pub fn serve(port: u16) -> Result<()> {
-    let listener = TcpListener::bind(("0.0.0.0", port)).with_context(|| format!("listen on port {port}"))?;
+    let listener = TcpListener::bind(("0.0.0.0", port)).with_context(|| format!("failed to listen on TCP port {port}"))?;
     listener.set_nonblocking(true)?;
-    let datagrams = UdpSocket::bind(("0.0.0.0", port)).with_context(|| format!("listen on port {port}"))?;
+    let datagrams = UdpSocket::bind(("0.0.0.0", port)).with_context(|| format!("failed to bind UDP port {port}"))?;
     let mut streams: Vec<TcpStream> = Vec::new();
     let mut buffer = vec![0; 64 << 10];
     loop {
         let wanted = [listener.as_fd(), datagrams.as_fd()].into_iter().chain(streams.iter().map(AsFd::as_fd));
         let mut wanted: Vec<PollFd<'_>> = wanted.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         match poll(&mut wanted, PollTimeout::NONE) {
-            // After a move, or whatever else has stopped the process for a while.
+            // EINTR follows a migration, or anything else that paused the process.
             Err(Errno::EINTR) => continue,
             polled => drop(polled?),
         }
@@ -67,7 +64,7 @@ pub fn serve(port: u16) -> Result<()> {
             ready_streams.next() != Some(&true) || send_back(stream, &mut buffer).is_ok()
         });
         if ready[0] {
-            // All that wait: many come at once.
+            // Drain the accept queue, since many connections arrive at once.
             streams.extend(std::iter::from_fn(|| Some(listener.accept().ok()?.0)));
         }
     }
@@ -80,24 +77,22 @@ fn send_back(stream: &mut TcpStream, buffer: &mut [u8]) -> std::io::Result<()> {
     }
 }
 
-/// How to call a server.
+/// How the echo client connects to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum How {
-    /// Over so many connections, which stay open.
+    /// Use this many persistent TCP connections.
     Connections(usize),
-    /// Over a new connection each time.
+    /// Open a new TCP connection for each request.
     Anew,
-    /// Without connections.
+    /// Use UDP.
     Datagrams,
 }
 
-/// Sends numbers to a server until the time is up or something goes wrong.
-///
-/// # Errors
-/// When no connection can be opened that is to stay open.
+/// Sends numbers to an echo server until `how_long` has passed or errors occur. Fails if a persistent
+/// connection can't be opened.
 pub fn call(to: &str, how: How, how_long: Duration) -> Result<Said> {
     let address =
-        to.to_socket_addrs().with_context(|| format!("look {to} up"))?.next().context("no address")?;
+        to.to_socket_addrs().with_context(|| format!("failed to resolve {to}"))?.next().context("name resolved to no address")?;
     match how {
         How::Connections(connections) => call_by_streams(address, connections, how_long),
         How::Anew => call_anew(address, how_long),
@@ -129,7 +124,7 @@ fn call_anew(to: SocketAddr, how_long: Duration) -> Result<Said> {
 fn call_by_streams(to: SocketAddr, connections: usize, how_long: Duration) -> Result<Said> {
     let open = |number| {
         let stream = TcpStream::connect_timeout(&to, ANSWER_LIMIT)
-            .with_context(|| format!("connection {number} to {to}"))?;
+            .with_context(|| format!("failed to open connection {number} to {to}"))?;
         stream.set_read_timeout(Some(ANSWER_LIMIT))?;
         stream.set_nodelay(true)?;
         anyhow::Ok(stream)
@@ -182,10 +177,10 @@ fn call_by_datagrams(to: SocketAddr, how_long: Duration) -> Result<Said> {
         loop {
             match socket.recv_from(&mut answer) {
                 Ok((_, from)) if from != to => {
-                    said.errors.push(format!("an answer from {from} instead of {to}"))
+                    said.errors.push(format!("received a reply from {from}, expected {to}"))
                 }
                 Ok(_) if answer == number => break,
-                // Late, and counted as lost already.
+                // A late reply to a datagram that was already counted as lost.
                 Ok(_) => continue,
                 Err(_) => said.lost += 1,
             }

@@ -1,172 +1,171 @@
-//! What `clusterctl -o json` prints, as far as tests look at it.
+//! Types for the parts of `clusterctl -o json` output that the tests read.
 
 use serde::Deserialize;
 
-/// A list of one kind of thing.
+/// A list of objects of one kind.
 #[derive(Debug, Clone, Deserialize)]
 pub struct List<T> {
-    /// The things.
     pub items: Vec<T>,
 }
 
-/// A placed instance.
+/// A task: one replica of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Task {
-    /// `redis-0`.
+    /// The task's name, such as `redis-0`.
     pub name: String,
-    /// Its workload.
+    /// Name of the workload that the task belongs to.
     pub workload: String,
-    /// The fencing number.
+    /// The fencing epoch.
     pub epoch: u64,
-    /// Stays when the task moves.
+    /// The task's IP address, which migrations preserve.
     pub ip: std::net::Ipv4Addr,
-    /// Empty while not placed.
+    /// The node that the task is assigned to. Empty until it is scheduled.
     #[serde(default)]
     pub node: String,
-    /// `run` or `stop`.
+    /// The desired state: `run` or `stop`.
     pub desired: String,
-    /// `running`, `backOff`, ...
+    /// The observed phase, such as `running` or `backOff`.
     pub phase: String,
-    /// Whether it runs and can serve.
+    /// Whether the task is running and ready to serve traffic.
     pub ready: bool,
-    /// Why it doesn't run, or can't serve.
+    /// Why the task isn't running or isn't ready.
     #[serde(default)]
     pub message: String,
-    /// Counted by the cluster.
+    /// Number of restarts, as counted by the cluster.
     pub restarts: u32,
-    /// How it ended last.
+    /// The task's most recent exit status.
     pub last_exit: Option<Exit>,
-    /// The migration it is part of, or empty.
+    /// Name of the task's migration in progress, or empty.
     #[serde(default)]
     pub migration: String,
-    /// The checkpoint after which it was stopped, or empty.
+    /// Name of the checkpoint after which the task was stopped, or empty.
     #[serde(default)]
     pub suspended: String,
 }
 
-/// How a container ended.
+/// A container's exit status.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Exit {
-    /// The exit code, or 128 + the signal.
+    /// The exit code, or 128 plus the signal number.
     pub code: i32,
-    /// Killed for want of memory.
+    /// Whether the container was killed by the OOM killer.
     pub oom_killed: bool,
 }
 
-/// A machine.
+/// A cluster node.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Node {
-    /// `node-1`.
+    /// The node's name, such as `node-1`.
     pub name: String,
-    /// `ready` or `lost`.
+    /// The node's liveness, such as `ready` or `lost`.
     pub liveness: String,
-    /// Takes no new tasks.
+    /// Whether the node is closed to new tasks.
     pub cordoned: bool,
-    /// How many tasks are placed there.
+    /// Number of tasks assigned to the node.
     pub tasks: u32,
 }
 
-/// A task's way from one node to another.
+/// A live migration of a task between two nodes.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Migration {
-    /// `m-3`.
+    /// The migration's name, such as `m-3`.
     pub name: String,
-    /// What moves.
+    /// Name of the migrated task.
     pub task: String,
-    /// From where.
+    /// Name of the source node.
     pub source: String,
-    /// To where.
+    /// Name of the target node.
     pub target: String,
-    /// `reserved` to `cleaned`, or `aborted`.
+    /// The current phase: `reserved` through `cleaned`, or `aborted`.
     pub phase: String,
-    /// What it is for.
+    /// Why the migration was requested.
     pub reason: String,
-    /// Why it was aborted.
+    /// Why the migration was aborted, or empty.
     #[serde(default)]
     pub failure: String,
-    /// How it is done.
+    /// The migration parameters.
     pub terms: Terms,
-    /// When it entered each phase.
+    /// When the migration entered each phase.
     pub history: Vec<PhaseTime>,
-    /// What both sides measured.
+    /// Step durations measured by source and target.
     pub steps: Vec<Step>,
-    /// Sent from source to target.
+    /// Total bytes sent from source to target.
     pub bytes: u64,
-    /// Of the processes.
+    /// Memory size of the task's processes.
     pub memory_bytes: u64,
-    /// From the freeze to the resume.
+    /// Freeze time: from the freeze on the source to the resume on the target.
     pub freeze_us: u64,
-    /// The rounds in which memory went over while the task ran.
+    /// The pre-copy rounds, which transferred memory while the task was running.
     #[serde(default)]
     pub rounds: Vec<Round>,
-    /// Sent while the task was frozen.
+    /// Bytes sent while the task was frozen.
     #[serde(default)]
     pub frozen_bytes: u64,
-    /// How much of its processor time was taken from the task at most.
+    /// Peak CPU throttling of the task, in percent.
     #[serde(default)]
     pub throttle_percent: u32,
-    /// Frozen because its time had run out.
+    /// Whether the freeze was forced because the migration timed out.
     #[serde(default)]
     pub forced: bool,
 }
 
 impl Migration {
-    /// Whether nothing more will happen.
+    /// Returns whether the migration has completed or aborted.
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.phase.as_str(), "cleaned" | "aborted")
     }
 }
 
-/// A task as it was at one moment.
+/// A checkpoint: a task's saved state at one point in time.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Checkpoint {
-    /// `redis-0-1`, or what the user called it.
+    /// The user-chosen name, or a generated one such as `redis-0-1`.
     pub name: String,
-    /// `taking`, `ready` or `failed`.
+    /// The current phase: `taking`, `ready` or `failed`.
     pub phase: String,
-    /// Why it failed.
+    /// Why the checkpoint failed, or empty.
     #[serde(default)]
     pub failure: String,
-    /// `user`, `policy` or `import`.
+    /// What created the checkpoint: `user`, `policy` or `import`.
     pub reason: String,
-    /// The file, once there is one.
+    /// The checkpoint file, once it has been written.
     pub file: Option<CheckpointFile>,
-    /// The nodes that have it.
+    /// The nodes that store the checkpoint file.
     #[serde(default)]
     pub holders: Vec<String>,
 }
 
-/// A volume.
+/// A persistent volume.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Volume {
-    /// `db-0/data`.
+    /// The volume's name, such as `db-0/data`.
     pub name: String,
-    /// The node that has it.
+    /// The node that stores the volume.
     pub node: String,
-    /// The name of its directory there.
+    /// Name of the volume's directory on its node.
     pub directory: String,
-    /// The second copy, if there is one.
+    /// The volume's replica, if it has one.
     pub copy: Option<Copy>,
     /// The last complete replica, while a new one is being created.
     #[serde(rename = "retiredReplica")]
     pub retired_replica: Option<Copy>,
 }
 
-/// The second copy of a volume.
+/// A replica of a volume on another node.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Copy {
-    /// The node that keeps it.
+    /// The node that stores the replica.
     pub node: String,
-    /// Of when it is, once there is anything.
+    /// The point in time that the replica's data reflects. `None` before the first replication.
     pub at: Option<String>,
-    /// The name of its directory there.
+    /// Name of the replica's directory on its node.
     pub directory: String,
 }
 
@@ -174,35 +173,33 @@ pub struct Copy {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CheckpointFile {
-    /// How long it is.
     pub size_bytes: u64,
 }
 
-/// What was agreed for a migration.
+/// The parameters of a migration.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Terms {
-    /// By what changed memory is found: `writeProtect`, `softDirty` or `none`.
+    /// The dirty-page tracking mechanism: `writeProtect`, `softDirty` or `none`.
     pub engine: String,
 }
 
-/// One round of copying while the task runs.
+/// One pre-copy round.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Round {
-    /// What it sent.
+    /// Bytes sent in this round.
     pub sent_bytes: u64,
-    /// What the task had changed again by its end.
+    /// Bytes that the task had dirtied again by the end of the round.
     pub dirty_bytes: u64,
-    /// How long it took.
+    /// Duration of the round.
     pub took_us: u64,
 }
 
 /// When a migration entered a phase.
 #[derive(Debug, Clone, Deserialize)]
 pub struct PhaseTime {
-    /// Which.
     pub phase: String,
-    /// RFC 3339, UTC.
+    /// When the phase was entered, as an RFC 3339 UTC timestamp.
     pub at: String,
 }
 
@@ -210,23 +207,23 @@ pub struct PhaseTime {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Step {
-    /// `source` or `target`.
+    /// Where the step ran: `source` or `target`.
     pub side: String,
-    /// `dump`, `restore`, ...
+    /// The step's name, such as `dump` or `restore`.
     pub name: String,
-    /// RFC 3339 with microseconds.
+    /// Start time, as an RFC 3339 timestamp with microseconds.
     pub began_at: String,
-    /// How long.
+    /// Duration of the step.
     pub took_us: u64,
 }
 
-/// Something that happened.
+/// A cluster event.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Event {
-    /// `task/redis-0`.
+    /// The object that the event is about, such as `task/redis-0`.
     pub object: String,
-    /// One word.
+    /// A one-word, machine-readable reason.
     pub reason: String,
-    /// For people.
+    /// A human-readable description.
     pub message: String,
 }

@@ -1,6 +1,7 @@
-//! Accidents of the control plane: a cluster is at rest, and its operator wipes disks, puts old copies back, edits `[peers]`
-//! and bootstraps again, in any order. No container may stop, and no task may run twice. In the end the operator puts the
-//! newest data back, as `docs/recovery.md` says, and the cluster must come to rest with the same containers.
+//! Operator errors on the control plane. Once the cluster has converged, a simulated operator wipes scheduler
+//! disks, restores stale backups, edits `[peers]` and bootstraps again, in any order. No container may stop,
+//! and no task may run twice. Finally the operator restores the newest data, as `docs/recovery.md` describes,
+//! and the cluster must converge with the same containers.
 
 use crate::check::Broken;
 use crate::kernel::State as Run;
@@ -12,33 +13,33 @@ use scheduler_core::replica::Founding;
 use scheduler_core::state::Identity;
 use std::collections::BTreeMap;
 
-/// What the operator has, and what must survive.
+/// State of the operator error phase: the available backups, and the containers that must survive.
 #[derive(Debug, Default)]
 pub struct Accidents {
-    /// Copies of all disks, from several moments.
+    /// Backups of all scheduler disks, taken at different times.
     copies: Vec<BTreeMap<u64, Disk>>,
-    /// The newest data that the operator could put back.
+    /// The newest disk contents that the operator could restore.
     newest: Disk,
-    /// The identity of that data, and the term and index of its last entry.
+    /// The log identity of `newest`, and the term and index of its last entry.
     newest_log: Option<(Identity, (u64, u64))>,
-    /// The node, instance and run of every container when the accidents began.
+    /// Node, instance and execution ID of every container at the start of the operator error phase.
     containers: Option<Vec<(u64, InstanceId, u64)>>,
     may_lose_writes: bool,
 }
 
-/// How often each defence was needed.
+/// How often each safeguard against operator errors was triggered.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AccidentCounts {
-    /// Nodes that have put a cluster on hold.
+    /// Times that a node put the cluster on hold because the leader's log was stale.
     pub holds: u64,
-    /// Schedulers that have found their data, or the leader's, to be an old copy.
+    /// Times that a scheduler was quarantined because its data, or the leader's, was a stale backup.
     pub quarantines: u64,
-    /// Calls of agents that the leader of another cluster has refused.
+    /// Agent connections rejected by the leader of a different cluster.
     pub foreign_calls: u64,
 }
 
 impl AccidentCounts {
-    /// Both together.
+    /// Adds two sets of counts.
     #[must_use]
     pub fn plus(self, other: AccidentCounts) -> AccidentCounts {
         AccidentCounts {
@@ -52,11 +53,11 @@ impl AccidentCounts {
 #[derive(Debug, Clone, Copy)]
 enum Accident {
     Wipe,
-    /// The copy with this number is put back.
+    /// Restores the backup with this index.
     PutBack(usize),
-    /// `[peers]` names only the scheduler itself.
+    /// Edits `[peers]` to list only the scheduler itself.
     EditPeers,
-    /// The process is away for long, and misses entries.
+    /// Stops the scheduler long enough that it misses log entries.
     Stop,
 }
 
@@ -66,23 +67,21 @@ impl Accidents {
         self.copies.push(schedulers.iter().map(|(id, scheduler)| (*id, scheduler.copy_disk())).collect());
     }
 
-    /// Whether [`run`] has been called.
+    /// Whether the operator error phase has started, that is, [`run`] has been called.
     pub fn has_begun(&self) -> bool {
         self.containers.is_some()
     }
 
-    /// Whether acknowledged writes may be gone. Wiped disks and edited configurations alone never excuse that.
+    /// Whether losing acknowledged writes is excused: only after a backup restore or a new bootstrap, never
+    /// by wiped disks or edited configs alone.
     pub fn may_lose_writes(&self) -> bool {
         self.may_lose_writes
     }
 
-    /// Checks that every container still runs, on whichever node.
-    ///
-    /// # Errors
-    /// One was stopped or replaced.
+    /// Checks that every container that ran before the operator errors still runs, on any node.
     pub fn check(&self, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
         for (node, instance, life) in self.containers.iter().flatten() {
-            // A scheduled checkpoint may freeze it for a moment, and the balancer may migrate it.
+            // A scheduled checkpoint may freeze the container briefly, and the balancer may migrate it.
             let is_alive = |state| matches!(state, Run::Running | Run::Frozen | Run::Held);
             let mut containers = nodes.values().flat_map(|node| node.kernel.containers.values());
             if !containers.any(|container| container.life == *life && is_alive(container.state)) {
@@ -93,27 +92,26 @@ impl Accidents {
     }
 }
 
-/// Founds a cluster of these schedulers, if all of them run, are empty, and name each other.
+/// Bootstraps a cluster from the schedulers `ids` if all of them are running, have no data, and list each
+/// other as peers.
 ///
 /// # Errors
-/// One of them refuses all the same.
+/// Fails if a scheduler rejects the bootstrap although these conditions hold.
 pub fn bootstrap(world: &mut World, ids: &[u64]) -> Result<(), Broken> {
     let nonce = |id: &u64| {
         let scheduler = world.schedulers.get(id).filter(|scheduler| scheduler.peers == ids)?;
         Some((*id, scheduler.bootstrap_nonce()?))
     };
     let Some(nonces) = ids.iter().map(nonce).collect() else { return Ok(()) };
-    world.fabric.note(|| format!("the operator bootstraps {ids:?}"));
+    world.fabric.note(|| format!("operator bootstraps schedulers {ids:?}"));
     world.accidents.may_lose_writes |= world.accidents.has_begun();
     let founding = Founding(nonces);
     let mut members = world.schedulers.values_mut().filter(|scheduler| ids.contains(&scheduler.id));
     members.try_for_each(|scheduler| scheduler.found(&founding, &mut world.fabric))
 }
 
-/// Lets a few accidents happen, and then repairs the schedulers.
-///
-/// # Errors
-/// A promise was broken.
+/// Injects a few operator errors, then restores the newest data on all schedulers. Fails on the first
+/// invariant violation.
 pub fn run(world: &mut World) -> Result<(), Broken> {
     let containers = world.nodes.values().flat_map(|node| {
         node.kernel.containers.iter().map(|(id, container)| (node.id, id.clone(), container.life))
@@ -131,7 +129,7 @@ pub fn run(world: &mut World) -> Result<(), Broken> {
         pass(world, 1..12_000)?;
     }
     keep_newest(world);
-    world.fabric.note(|| "the operator puts the newest data back".into());
+    world.fabric.note(|| "operator restores the newest data".into());
     for scheduler in world.schedulers.values_mut() {
         scheduler.peers = vec![1, 2, 3];
         scheduler.replace_disk(world.accidents.newest.clone(), 1_000, &mut world.fabric);
@@ -144,7 +142,8 @@ fn pass(world: &mut World, ms: std::ops::Range<u64>) -> Result<(), Broken> {
     world.run_until(end_ms)
 }
 
-/// Keeps the most advanced log that has everything that the nodes have seen: that of a running scheduler, or the copy from before.
+/// Saves the most advanced log that contains every position the nodes have seen: either a running
+/// scheduler's, or the one saved earlier.
 fn keep_newest(world: &mut World) {
     let World { nodes, schedulers, accidents, .. } = world;
     let is_complete = |identity: &Identity| {
@@ -162,7 +161,7 @@ fn keep_newest(world: &mut World) {
     }
 }
 
-/// One kind of accident happens to one, two or all schedulers.
+/// Applies one random kind of operator error to one, two or all three schedulers.
 fn befall(world: &mut World) {
     let World { fabric, accidents, schedulers, .. } = world;
     let copy = usize::try_from(fabric.dice.range(0..accidents.copies.len() as u64)).unwrap_or(0);
@@ -176,7 +175,7 @@ fn befall(world: &mut World) {
     let accident = fabric.dice.pick(&kinds).unwrap_or(Accident::Wipe);
     let victims = if fabric.dice.chance(300) { 0b111 } else { fabric.dice.range(1..8) };
     for scheduler in schedulers.values_mut().filter(|scheduler| victims >> (scheduler.id - 1) & 1 == 1) {
-        fabric.note(|| format!("accident at scheduler-{}: {accident:?}", scheduler.id));
+        fabric.note(|| format!("operator error on scheduler-{}: {accident:?}", scheduler.id));
         let away_ms = fabric.dice.range(100..3_500);
         match accident {
             Accident::Wipe => scheduler.replace_disk(Disk::default(), away_ms, fabric),

@@ -1,4 +1,4 @@
-//! The promises, asked for after every event.
+//! The cluster's invariants, checked after every simulated event.
 
 use crate::fabric::Start;
 use crate::kernel::{Container, PAGES, State as Run};
@@ -13,241 +13,208 @@ use scheduler_core::state::CHECKPOINT_COPIES;
 use scheduler_core::{Change, Level, State};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A promise that was not kept.
+/// A safety or liveness invariant that a simulation run violated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    /// Promise 2.
-    #[error("the write {acknowledged} was acknowledged, but a later read shows {read}")]
+    /// A read missed a write that had already been acknowledged.
+    #[error("write {acknowledged} was acknowledged, but a later read returned {read}")]
     WriteLost {
-        /// What the user was told.
+        /// The highest counter value acknowledged before the read started.
         acknowledged: u64,
-        /// What the user read.
+        /// The counter value that the read returned.
         read: u64,
     },
-    /// Promise 9.
-    #[error("an accident of the control plane has stopped {instance} on node-{node}")]
+    /// An operator error on the control plane stopped a container.
+    #[error("an operator error on the control plane stopped {instance} on node-{node}")]
     StoppedByAccident {
-        /// The instance.
         instance: InstanceId,
-        /// Where it ran.
         node: u64,
     },
-    /// Promise 3.
-    #[error("{task} runs on {} at once", .nodes.join(" and "))]
+    /// A task ran on more than one node at the same time.
+    #[error("{task} is running on {} at the same time", .nodes.join(" and "))]
     RunsTwice {
-        /// The task.
         task: TaskId,
-        /// Where.
         nodes: Vec<String>,
     },
-    /// Promise 4: nothing that was computed is undone.
-    #[error("{task} goes on at {count} on {node}, but it had come to {seen}")]
+    /// A task resumed from an earlier state, losing work it had already done.
+    #[error("{task} lost progress: it resumed at counter {count} on {node}, but had reached {seen}")]
     WentBack {
-        /// The task.
         task: TaskId,
-        /// Where.
         node: String,
-        /// Where it goes on.
+        /// The counter value at which the task resumed.
         count: u64,
-        /// How far it had come.
+        /// The counter value that the task had already reached.
         seen: u64,
     },
-    /// Promise 4: memory that is fetched later is that of the same moment.
-    #[error("{task} has wrong memory on {node}")]
+    /// Pages fetched during post-copy differ from what the task had written.
+    #[error("{task} has corrupt memory on {node} after a post-copy fetch")]
     WrongMemory {
-        /// The task.
         task: TaskId,
-        /// Where.
         node: String,
     },
-    /// Promise 4: committed means that the target has it, whole.
-    #[error("{migration} is committed, but {what}")]
+    /// A migration was committed although the source still ran the task or the target lacked an exact copy.
+    #[error("{migration} was committed, but {what}")]
     CommittedBadly {
-        /// The migration.
         migration: MigrationId,
-        /// What is wrong.
         what: String,
     },
-    /// Promise 4: aborted means that the source has it.
-    #[error("{migration} is aborted, but the source no longer has the task")]
+    /// A migration was aborted, but the task is gone from the source node.
+    #[error("{migration} was aborted, but the source node no longer has the task")]
     AbortedBadly {
-        /// The migration.
         migration: MigrationId,
     },
-    /// Promise 4: a moved task was started anew, though its node was well.
-    #[error("{instance} was moved, and then started anew")]
+    /// A migrated task was restarted from scratch although neither it nor its node had failed.
+    #[error("{instance} was migrated, then restarted from scratch")]
     MovedAndRestarted {
-        /// The instance.
         instance: InstanceId,
     },
-    /// All of a group move, or none.
-    #[error("{group} is torn: {what}")]
+    /// The members of a migration group didn't freeze, commit or abort together.
+    #[error("migration group {group} is not atomic: {what}")]
     GroupTorn {
-        /// The group.
         group: GroupId,
-        /// How.
         what: String,
     },
-    /// Each node takes part in so many moves at a time, and each two in so many
-    /// between them.
-    #[error("{} take part in {moves} moves at once", .nodes.join(" and "))]
+    /// A node or a pair of nodes exceeded its limit of concurrent migrations.
+    #[error("concurrency limit exceeded on {}: {moves} migrations in progress", .nodes.join(" and "))]
     TooManyMoves {
-        /// The node, or both.
+        /// One node for the per-node limit, or two for the per-link limit.
         nodes: Vec<String>,
-        /// How many.
         moves: usize,
     },
-    /// Only a transfer slows a task down.
-    #[error("{instance} runs, takes part in no transfer, and is slowed down")]
+    /// A task's CPU stayed throttled outside of a migration.
+    #[error("{instance} is still CPU-throttled although it is not being migrated")]
     SlowedDown {
-        /// The instance.
         instance: InstanceId,
     },
-    /// Who was stopped by a checkpoint waits for somebody to restore it.
-    #[error("{task} was stopped by a checkpoint, and runs on {node}")]
+    /// A task that a checkpoint suspended ran without being restored.
+    #[error("{task} was suspended by a checkpoint, but is running on {node}")]
     RunsSuspended {
-        /// The task.
         task: TaskId,
-        /// Where.
         node: String,
     },
-    /// Who is to go on from a checkpoint never begins anew.
-    #[error("{instance} was to be restored, and was started anew")]
+    /// A task that should have been restored from a checkpoint started from scratch.
+    #[error("{instance} started from scratch instead of being restored from its checkpoint")]
     BeganAnew {
-        /// The instance.
         instance: InstanceId,
     },
-    /// What has ended for good isn't done again, whatever becomes of its node.
-    #[error("{instance} was started, although it had ended for good")]
+    /// A task that had finished permanently ran again. Not even node loss may cause that.
+    #[error("{instance} was started although its task had already finished")]
     DoneTwice {
-        /// The instance.
         instance: InstanceId,
     },
-    /// No node removes the last file of what can be restored.
-    #[error("{checkpoint} is ready, and no node has {lost}")]
+    /// The last copy of a file that a ready checkpoint needs was deleted.
+    #[error("checkpoint {checkpoint} is ready, but no node has the file of {lost}")]
     CheckpointLost {
-        /// The checkpoint.
         checkpoint: CheckpointName,
-        /// It, or what it builds on.
+        /// The checkpoint whose file is missing: `checkpoint` itself or one of its bases.
         lost: CheckpointName,
     },
-    /// What a task must not lose is where the log says.
-    #[error("volume {volume} is to be on {node}, which {what}")]
+    /// A volume is missing or stale on the node where the Raft log places it.
+    #[error("volume {volume} should be on {node}, but that node {what}")]
     VolumeLost {
-        /// The volume.
         volume: VolumeId,
-        /// The node.
         node: NodeName,
-        /// What it has instead.
+        /// Description of what the node has instead.
         what: String,
     },
-    /// A rule about the replicas of volumes.
-    #[error("this doesn't hold for {task}: {rule}")]
+    /// A volume replication invariant was violated.
+    #[error("volume replication invariant violated for {task}: {rule}")]
     Replica {
-        /// The slot.
         task: TaskId,
-        /// The rule.
         rule: &'static str,
     },
-    /// Two replicas made different things of one entry.
-    #[error("entry {index} changed one thing here and another there")]
+    /// Two schedulers applied the same Raft log entry with different results.
+    #[error("schedulers diverged: log entry {index} produced different state changes")]
     Diverged {
-        /// The entry.
         index: u64,
     },
-    /// An entry changes what a node is to do, and doesn't say so.
+    /// A log entry changed a node's assignment without marking the node as affected.
     #[error("{what}")]
     Overlooked {
-        /// Which node, and what it should have been told.
+        /// The node, and the assignment diff that it should have received.
         what: String,
     },
-    /// A process stopped for good.
-    #[error("scheduler-{id} stopped: {why}")]
+    /// A scheduler stopped with a fatal error.
+    #[error("scheduler-{id} stopped with a fatal error: {why}")]
     Stopped {
-        /// Which.
         id: u64,
-        /// Why.
         why: String,
     },
-    /// All is mended, and still something isn't as it should be.
-    #[error("it never came to rest: {what}")]
+    /// The cluster didn't reach its desired state after all faults were healed.
+    #[error("cluster did not converge: {what}")]
     Restless {
-        /// What isn't.
         what: String,
     },
 }
 
-/// What was true before.
+/// Checks the invariants, and keeps the history and counters that the checks need.
 #[derive(Debug, Default)]
 pub struct Checker {
     planning: Config,
-    /// How far each run has come.
+    /// The latest counter value of each execution, by execution ID.
     seen: BTreeMap<u64, u64>,
-    /// What each entry changed, on the first replica that applied it.
+    /// The changes that each log entry produced on the first scheduler to apply it.
     history: BTreeMap<u64, Vec<Change>>,
-    /// Up to which entry each replica was compared.
+    /// For each scheduler, the last log index that was compared with `history`.
     compared: BTreeMap<u64, u64>,
     applied: u64,
-    /// Phases that migrations have entered since somebody asked.
+    /// Migration phase changes since the last call to `take_entered`.
     entered: Vec<Entered>,
     migrations: BTreeMap<MigrationId, Known>,
-    /// Instances that came by a commit to a machine that has not booted since.
+    /// Instances that arrived by a committed migration on a node that hasn't rebooted since.
     moved: BTreeSet<InstanceId>,
-    /// What was in each volume, by its lineage and by when it was made.
+    /// The last observed contents of each volume, by lineage and creation time.
     written: BTreeMap<(String, u64), Written>,
-    /// The rules about replicas of volumes.
+    /// Checker for the volume replication invariants.
     pub replicas: ReplicaCheck,
-    /// Which instance has done its work, by slot, by when that was made, and by revision.
+    /// The epoch in which each task finished, by task ID, creation time and revision.
     done: BTreeMap<(TaskId, u64, u64), Epoch>,
-    /// How many there were.
+    /// Number of committed migrations.
     pub committed: u64,
-    /// How many there were.
+    /// Number of aborted migrations.
     pub aborted: u64,
-    /// How many of the committed ones were of groups.
+    /// Committed migrations that were part of a migration group.
     pub grouped: u64,
-    /// How many of them were forced.
+    /// Committed migrations whose freeze was forced.
     pub forced: u64,
-    /// How many of them were copied while they ran.
+    /// Committed migrations that went through pre-copy.
     pub copied: u64,
-    /// Migrations that the balancer has started, and that were committed.
+    /// Committed migrations that the balancer started.
     pub balanced: u64,
-    /// How often memory was fetched by a task that ran at its target.
+    /// Post-copy page fetches by a task already running on its target node.
     pub fetched: u64,
-    /// How often a task went on from a checkpoint.
+    /// Number of restores from a checkpoint.
     pub restored: u64,
 }
 
-/// A migration that has entered a phase.
+/// A migration's transition to a new phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entered {
-    /// The phase.
     pub phase: MigrationPhase,
-    /// From here.
     pub source: NodeName,
-    /// To here.
     pub target: NodeName,
 }
 
-/// What was known of a migration.
+/// What the checker last observed of a migration.
 #[derive(Debug, Clone, Copy)]
 struct Known {
     phase: MigrationPhase,
-    /// How often both machines had booted when it began.
+    /// Boot counts of the source and target nodes when the migration started.
     boots: (u64, u64),
-    /// Whether the source had the task when it began.
+    /// Whether the source node had the task's container when the migration started.
     had: bool,
 }
 
 impl Checker {
-    /// Asks for what leaders that plan so promise.
+    /// Creates a checker that enforces the migration limits in `planning`.
     pub fn new(planning: Config) -> Checker {
         Checker { planning, ..Checker::default() }
     }
 
-    /// Lets time pass on all machines, and sees who runs.
+    /// Advances all containers from `from_ms` to `to_ms`.
     ///
     /// # Errors
-    /// Two run the same task, or one runs on from too early.
+    /// Fails if a task runs on two nodes, loses progress, or has corrupt memory.
     pub fn pass(&mut self, nodes: &mut BTreeMap<u64, Node>, from_ms: u64, to_ms: u64) -> Result<(), Broken> {
         let mut ran: BTreeMap<TaskId, Vec<String>> = BTreeMap::new();
         for node in nodes.values_mut() {
@@ -272,10 +239,8 @@ impl Checker {
         }
     }
 
-    /// Looks at what the schedulers have decided.
-    ///
-    /// # Errors
-    /// They disagree, or decided what isn't so.
+    /// Checks that the schedulers agree with each other, and that their newest state matches what is on the
+    /// nodes.
     pub fn decided(
         &mut self,
         schedulers: &BTreeMap<u64, Scheduler>,
@@ -308,7 +273,7 @@ impl Checker {
         if newest.applied() == self.applied { nobody_froze_alone(newest, nodes) } else { Ok(()) }
     }
 
-    /// What has ended for good gets no other instance for the same revision.
+    /// Checks that a finished task never gets another instance of the same revision.
     fn nothing_is_done_twice(&mut self, state: &State) -> Result<(), Broken> {
         for task in state.tasks().values() {
             let work = (task.id.clone(), task.created_ms, task.revision);
@@ -327,7 +292,7 @@ impl Checker {
         Ok(())
     }
 
-    /// The node that the log names has each volume, with all that was ever written to it.
+    /// Checks that each volume is on the node that the Raft log names, and has lost no writes.
     fn every_volume_is_there(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
         for volume in state.volumes().records().values().filter(|volume| volume.used) {
             let Some(node) = number_of(&volume.node).and_then(|id| nodes.get(&id)) else { continue };
@@ -335,18 +300,18 @@ impl Checker {
                 Err(Broken::VolumeLost { volume: volume.id.clone(), node: volume.node.clone(), what })
             };
             let Some(written) = node.volumes.get(&volume.dir) else {
-                return lost("doesn't have it".into());
+                return lost("does not have it".into());
             };
             let identity = (lineage(&volume.dir).to_owned(), volume.created_ms);
             let seen = self.written.insert(identity, *written).unwrap_or_default();
             if *written < seen {
-                return lost(format!("has {written:?} of {seen:?}"));
+                return lost(format!("has stale contents {written:?}, older than {seen:?}"));
             }
         }
         Ok(())
     }
 
-    /// Phases that were entered since this was last asked.
+    /// Drains the migration phase changes recorded since the last call.
     pub fn take_entered(&mut self) -> Vec<Entered> {
         std::mem::take(&mut self.entered)
     }
@@ -426,10 +391,11 @@ impl Checker {
         self.copied += u64::from(copied);
     }
 
-    /// A container was started from nothing.
+    /// Checks a container start, either from scratch or from a checkpoint.
     ///
     /// # Errors
-    /// It had just come from another node, and nothing had happened to it.
+    /// Fails if the task had already finished, or started from scratch when it should have kept its migrated
+    /// or checkpointed state.
     pub fn started(&mut self, start: &Start, schedulers: &BTreeMap<u64, Scheduler>) -> Result<(), Broken> {
         let instance = || start.instance.clone();
         let moved = self.moved.remove(&start.instance);
@@ -453,14 +419,13 @@ impl Checker {
     }
 }
 
-/// What was fetched is what the task had written.
+/// Checks that the pages fetched during post-copy match what the task had written.
 fn remembers(id: &InstanceId, container: &Container, node: u64) -> Result<(), Broken> {
     let wrong = || Broken::WrongMemory { task: id.task.clone(), node: format!("node-{node}") };
     if container.remembers() { Ok(()) } else { Err(wrong()) }
 }
 
-/// After every entry the members of a group are undecided, committed or
-/// aborted, all of them.
+/// Checks that the members of each migration group are all undecided, all committed or all aborted.
 fn groups_are_whole(state: &State) -> Result<(), Broken> {
     let mut fates: BTreeMap<GroupId, BTreeSet<(bool, bool)>> = BTreeMap::new();
     for migration in state.migrations().values() {
@@ -470,19 +435,20 @@ fn groups_are_whole(state: &State) -> Result<(), Broken> {
         }
     }
     match fates.into_iter().find(|(_, fates)| fates.len() > 1) {
-        Some((group, _)) => Err(Broken::GroupTorn { group, what: "not all were decided alike".into() }),
+        Some((group, _)) => Err(Broken::GroupTorn { group, what: "its migrations have different outcomes".into() }),
         None => Ok(()),
     }
 }
 
-/// Whether a move's target was lost after the commit: others may have got its place since.
+/// Whether a migration's target node was lost after the commit. Other migrations may have taken its
+/// concurrency slot since.
 fn has_rested(state: &State, migration: &Migration) -> bool {
     let committed = migration.history.iter().find(|time| time.phase == MigrationPhase::Committed);
     let target = state.node(&migration.target);
     committed.is_some_and(|committed| target.is_none_or(|target| target.since_ms > committed.at_ms))
 }
 
-/// Each node, and each two of them, take part in so many moves at a time.
+/// Checks the limits on concurrent migrations per node and per pair of nodes.
 fn nowhere_are_too_many_moves(state: &State, planning: &Config) -> Result<(), Broken> {
     let mut moves: BTreeMap<BTreeSet<&NodeName>, BTreeSet<String>> = BTreeMap::new();
     for m in state.migrations().values().filter(|m| m.is_under_way() && !has_rested(state, m)) {
@@ -505,7 +471,7 @@ fn nowhere_are_too_many_moves(state: &State, planning: &Config) -> Result<(), Br
     }
 }
 
-/// What a checkpoint has stopped runs nowhere.
+/// Checks that no task suspended by a checkpoint is running on any node.
 fn nothing_suspended_runs(state: &State, nodes: &BTreeMap<u64, Node>, now_ms: u64) -> Result<(), Broken> {
     for task in state.tasks().values().filter(|task| task.suspended.is_some()) {
         let runs = |node: &&Node| {
@@ -519,7 +485,7 @@ fn nothing_suspended_runs(state: &State, nodes: &BTreeMap<u64, Node>, now_ms: u6
     Ok(())
 }
 
-/// Of what is ready, some node has the file, and those of all that it builds on.
+/// Checks that the file of each ready checkpoint, and of each of its bases, exists on some node.
 fn every_checkpoint_is_somewhere(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready() && !c.deleted) {
         let is_lost = |one: &&Checkpoint| {
@@ -535,7 +501,7 @@ fn every_checkpoint_is_somewhere(state: &State, nodes: &BTreeMap<u64, Node>) -> 
     Ok(())
 }
 
-/// A member of a group is frozen only when all have converged, or by force.
+/// Checks that a member of a migration group is frozen only after all members have converged or been forced.
 fn nobody_froze_alone(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
     let containers = nodes.values().flat_map(|node| node.kernel.containers.values());
     for migration in containers.filter(|c| c.state == Run::Frozen).filter_map(|c| c.frozen_for) {
@@ -549,7 +515,7 @@ fn nobody_froze_alone(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), 
     Ok(())
 }
 
-/// Whether the source of an aborted migration still has the right to run it.
+/// Whether the source node of an aborted migration still has the right to run the task.
 fn stays(state: &State, migration: &Migration) -> bool {
     state.task(&migration.task).is_some_and(|task| {
         task.node.as_ref() == Some(&migration.source)
@@ -558,35 +524,35 @@ fn stays(state: &State, migration: &Migration) -> bool {
     })
 }
 
-/// At a commit the target holds exactly what the source has frozen.
+/// Checks that, at commit, the target holds exactly the state that the source froze.
 fn check_commit(
     migration: &Migration,
     at_source: Option<&Container>,
     at_target: Option<&Container>,
 ) -> Result<(), Broken> {
     let bad = |what: &str| Broken::CommittedBadly { migration: migration.id, what: what.into() };
-    let target = at_target.ok_or_else(|| bad("the target doesn't have it"))?;
+    let target = at_target.ok_or_else(|| bad("the target node does not have the task"))?;
     if let Some(source) = at_source {
         if source.state == Run::Running {
-            return Err(bad("the source runs it"));
+            return Err(bad("the task is still running on the source node"));
         }
         if (source.life, source.counter) != (target.life, target.counter) {
-            return Err(bad("the target has something else"));
+            return Err(bad("the task's state differs between source and target"));
         }
         let differs = |page: &usize| !target.lacks(*page) && source.memory[*page] != target.memory[*page];
         if (0..PAGES).any(|page| differs(&page)) {
-            return Err(bad("some of its memory is of another moment"));
+            return Err(bad("some memory pages differ between source and target"));
         }
     }
     Ok(())
 }
 
-/// What isn't at rest, once everything was mended; `None` when all is.
+/// Returns why the cluster hasn't converged to its desired state, or `None` if it has.
 pub fn restless(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let states: Vec<&State> = schedulers.values().filter_map(Scheduler::state).collect();
-    let [first, ..] = states.as_slice() else { return Some("no scheduler is there".into()) };
+    let [first, ..] = states.as_slice() else { return Some("no scheduler is running".into()) };
     if states.len() < 3 || states.iter().any(|state| state.applied() != first.applied()) {
-        return Some("the schedulers aren't level".into());
+        return Some("a scheduler is down or lags behind the others".into());
     }
     if states.iter().any(|state| state != first) {
         return Some("the schedulers' states differ".into());
@@ -596,7 +562,7 @@ pub fn restless(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Nod
 
 fn restless_state(state: &State) -> Option<String> {
     if state.level() < Level::TEST_NEXT {
-        return Some(format!("the cluster is at level {}", state.level()));
+        return Some(format!("the cluster version is still {}", state.level()));
     }
     let lost = state.nodes().values().find(|node| node.liveness == Liveness::Lost);
     let open = state.migrations().values().find(|m| !m.phase.is_final());
@@ -613,24 +579,25 @@ fn restless_state(state: &State) -> Option<String> {
         .or_else(|| open.map(|m| format!("{} is {:?}", m.id, m.phase)))
         .or_else(|| short.map(|w| format!("{} has too few or too many tasks", w.name)))
         .or_else(|| idle.map(|task| format!("{} is {:?}", task.id, task.observed.phase)))
-        .or_else(|| updated.map(|w| format!("{} isn't at revision {}: {:?}", w.name, w.revision, w.rollout)))
+        .or_else(|| updated.map(|w| format!("{} has not finished rolling out revision {}: {:?}", w.name, w.revision, w.rollout)))
 }
 
-/// Each checkpoint's file is on two nodes, and nothing else is there; the schedulers know.
+/// Returns a problem unless each checkpoint file is on two nodes, the schedulers know its holders, and no
+/// orphaned files remain.
 fn restless_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready()) {
         let has = |node: &&Node| node.kept.contains_key(&checkpoint.name);
         let holders: BTreeSet<NodeName> = nodes.values().filter(has).map(Node::name).collect();
         if holders != checkpoint.holders || holders.len() < nodes.len().min(CHECKPOINT_COPIES) {
-            return Some(format!("{} is on {holders:?}, not {:?}", checkpoint.name, checkpoint.holders));
+            return Some(format!("checkpoint {} is on {holders:?}, but the log records {:?}", checkpoint.name, checkpoint.holders));
         }
     }
     let unknown = |name: &&CheckpointName| state.checkpoint(name).is_none();
     let mut kept = nodes.values().flat_map(|node| node.kept.keys());
-    kept.find(unknown).map(|name| format!("the file of {name} is left"))
+    kept.find(unknown).map(|name| format!("orphaned file of checkpoint {name} was not removed"))
 }
 
-/// Every task runs where it belongs, and nothing else is there.
+/// Returns a problem unless every task runs unthrottled on its assigned node and no other containers exist.
 fn restless_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let mut wanted = BTreeSet::new();
     for task in state.tasks().values().filter(|task| task.desired == Desired::Run) {
@@ -644,13 +611,13 @@ fn restless_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> 
     let there: Vec<_> = nodes.values().flat_map(there).collect();
     let slow = nodes.values().flat_map(|node| node.kernel.containers.iter());
     if let Some((id, _)) = slow.into_iter().find(|(_, container)| container.quota_permille < 1000) {
-        return Some(format!("{id} is still slowed down"));
+        return Some(format!("{id} is still CPU-throttled"));
     }
     let running = there.iter().filter(|(_, _, run)| *run == Run::Running);
     let running: BTreeSet<_> = running.map(|(node, id, _)| (*node, id.clone())).collect();
     if let Some((node, id)) = wanted.difference(&running).next() {
-        return Some(format!("{id} doesn't run on node-{node}"));
+        return Some(format!("{id} is not running on node-{node}"));
     }
     let left = there.iter().find(|(node, id, _)| !wanted.contains(&(*node, id.clone())));
-    left.map(|(node, id, run)| format!("{id} is left on node-{node}, {run:?}"))
+    left.map(|(node, id, run)| format!("orphaned container {id} remains on node-{node} in state {run:?}"))
 }

@@ -1,36 +1,36 @@
-//! The only randomness: a sequence that follows from the seed.
+//! The seeded RNG, which is the simulation's only source of randomness.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 
-/// Everything that is left to chance.
+/// Deterministic random number generator for one simulation run.
 #[derive(Debug)]
 pub struct Dice(Xoshiro256PlusPlus);
 
 impl Dice {
-    /// Dice that fall the same for the same seed.
+    /// Creates an RNG. The same seed always yields the same sequence.
     pub fn new(seed: u64) -> Dice {
         Dice(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
-    /// A number of a range.
+    /// Returns a uniformly distributed number in `range`.
     pub fn range(&mut self, range: Range<u64>) -> u64 {
         self.0.random_range(range)
     }
 
-    /// Whether something of a probability, in thousandths, happens.
+    /// Returns true with a probability of `permille` / 1000.
     pub fn chance(&mut self, permille: u64) -> bool {
         self.range(0..1000) < permille
     }
 
-    /// Any of some.
+    /// Picks a random element, or `None` if the slice is empty.
     pub fn pick<T: Clone>(&mut self, of: &[T]) -> Option<T> {
         let index = self.range(0..of.len().max(1) as u64);
         of.get(usize::try_from(index).unwrap_or(0)).cloned()
     }
 
-    /// A time that is mostly short and sometimes long.
+    /// Returns a random delay: from `slow` 3% of the time, otherwise from `usual`.
     pub fn delay(&mut self, usual: Range<u64>, slow: Range<u64>) -> u64 {
         if self.chance(30) { self.range(slow) } else { self.range(usual) }
     }

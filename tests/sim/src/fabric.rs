@@ -1,8 +1,8 @@
-//! Time and the network.
+//! Virtual time, the event queue and the simulated network.
 //!
-//! Raft's messages are datagrams: lost, doubled, late, out of order. A
-//! session is a stream: in order, until the first loss; after that nothing
-//! more arrives in that direction, and neither end is told.
+//! Raft messages are datagrams, which may be lost, duplicated, delayed or reordered. An agent session is a
+//! stream: messages arrive in order until the first loss. After that, nothing more arrives in that direction,
+//! and neither end is notified.
 
 use crate::accidents::AccidentCounts;
 use crate::dice::Dice;
@@ -16,14 +16,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::fmt;
 
-/// A machine.
+/// A machine on the simulated network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Host {
-    /// A scheduler's.
     Scheduler(u64),
-    /// A node.
     Node(u64),
-    /// The user's.
     User,
 }
 
@@ -37,59 +34,56 @@ impl fmt::Display for Host {
     }
 }
 
-/// What happens at some time.
+/// An event in the simulation's queue.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// A packet arrives.
+    /// Delivery of a packet to its destination host.
     Arrives {
-        /// From here.
         from: Host,
-        /// To here.
         to: Host,
-        /// What.
         packet: Packet,
     },
-    /// A scheduler's timer or disk.
+    /// A scheduler's timer fires: scheduler ID, process incarnation and timer.
     Scheduler(u64, u64, scheduler::Timer),
-    /// A node's timer or worker.
+    /// A node's timer fires: node ID, agent incarnation and timer.
     Node(u64, u64, node::Timer),
-    /// The user does something.
+    /// The simulated user takes its next action.
     User,
-    /// The next thing of a storm breaks or is mended.
+    /// The next random fault is injected or healed.
     Storm,
-    /// A thing of a plot breaks or is mended.
+    /// A specific, previously scheduled fault is injected or healed.
     Fault(Fault),
 }
 
-/// What goes over the network.
+/// A message on the simulated network.
 #[derive(Debug, Clone)]
 pub enum Packet {
-    /// Between schedulers.
+    /// An encoded Raft message between schedulers.
     Raft(Vec<u8>),
-    /// A part of a session, to a scheduler.
+    /// A message from an agent to a scheduler, with its session ID.
     Up(u64, Box<FromNode>),
-    /// A part of a session, to a node.
+    /// A message from a scheduler to an agent, with its session ID.
     Down(u64, Box<ToNode>),
-    /// Between nodes.
+    /// A message between two agents.
     Peer(Box<Peer>),
-    /// From the user.
+    /// An API request from the user to a scheduler.
     Request(Box<Request>),
-    /// To the user.
+    /// A scheduler's response to the user.
     Answer(Answer),
 }
 
-/// How bad network and disks are, in thousandths.
+/// Network and disk fault rates. Probabilities are in permille.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Weather {
-    /// Datagrams that are lost.
+    /// Probability that a datagram is lost.
     pub loss: u64,
-    /// Datagrams that come twice.
+    /// Probability that a datagram is delivered twice.
     pub doubled: u64,
-    /// Streams that break at a message.
+    /// Probability, per message, that a session stream breaks.
     pub breaks: u64,
-    /// Writes for which a scheduler's disk takes long.
+    /// Probability that a scheduler's disk write is slow.
     pub slow_writes: u64,
-    /// How long a link needs for a MiB, in microseconds.
+    /// Time to transmit one MiB over a link, in microseconds.
     pub mib_us: u64,
 }
 
@@ -117,45 +111,43 @@ impl Ord for Entry {
     }
 }
 
-/// A container was started, from nothing or from a checkpoint.
+/// A record of a container start, from scratch or from a checkpoint.
 #[derive(Debug, Clone)]
 pub struct Start {
-    /// Which.
     pub instance: InstanceId,
-    /// Whether it, or its machine, had ended by itself before.
+    /// Whether the instance had previously exited on its own or gone down with its node.
     pub fell: bool,
-    /// Whether it goes on from a checkpoint.
+    /// Whether the container was restored from a checkpoint.
     pub restored: bool,
 }
 
 /// One direction of a session.
 #[derive(Debug, Default)]
 struct Stream {
-    /// When the last message arrives; none overtakes it.
+    /// Arrival time of the latest message. Later messages never overtake it.
     last_ms: u64,
     broken: bool,
 }
 
-/// Time, chance, and what is under way.
+/// The environment shared by all simulated hosts: virtual clock, RNG, event queue and network.
 #[derive(Debug)]
 pub struct Fabric {
     /// Virtual time in milliseconds.
     pub now_ms: u64,
-    /// How far the wall clocks of the nodes are ahead of that. They follow the leader's, as if by NTP.
+    /// Offset of the nodes' wall clocks from `now_ms`. They follow the leader's clock, as if by NTP.
     pub wall_ahead_ms: u64,
-    /// Chance.
     pub dice: Dice,
-    /// How bad network and disks are.
+    /// Current network and disk fault rates.
     pub weather: Weather,
-    /// What lies in wait for the agents.
+    /// Faults armed at the agents' failpoints.
     pub traps: Traps,
-    /// How often a task was frozen again.
+    /// Number of freezes that hit a transient blocker and had to be undone.
     pub refrozen: u64,
-    /// What operators' accidents have led to.
+    /// How often operator errors triggered each safeguard.
     pub accidents: AccidentCounts,
     queue: BinaryHeap<Reverse<Entry>>,
     order: u64,
-    /// Pairs that can't reach each other, in this direction.
+    /// Partitioned links, as directed (from, to) pairs.
     cut: BTreeSet<(Host, Host)>,
     streams: BTreeMap<(u64, bool), Stream>,
     starts: Vec<Start>,
@@ -163,7 +155,7 @@ pub struct Fabric {
 }
 
 impl Fabric {
-    /// Before the first event.
+    /// Creates a fabric at time zero with an empty event queue.
     pub fn new(seed: u64, trace: bool) -> Fabric {
         Fabric {
             now_ms: 0,
@@ -182,20 +174,20 @@ impl Fabric {
         }
     }
 
-    /// The next event; time goes on to it.
+    /// Pops the next event and advances virtual time to it.
     pub fn advance(&mut self) -> Option<Event> {
         let Reverse(entry) = self.queue.pop()?;
         self.now_ms = entry.at_ms;
         Some(entry.event)
     }
 
-    /// Lets something happen later.
+    /// Schedules `event` to occur `ms` milliseconds from now.
     pub fn after(&mut self, ms: u64, event: Event) {
         self.order += 1;
         self.queue.push(Reverse(Entry { at_ms: self.now_ms + ms, order: self.order, event }));
     }
 
-    /// Cuts or mends one direction between two machines.
+    /// Partitions or heals the link between two hosts, in one direction.
     pub fn set_cut(&mut self, from: Host, to: Host, cut: bool) {
         if cut {
             self.cut.insert((from, to));
@@ -204,22 +196,23 @@ impl Fabric {
         }
     }
 
-    /// Mends the network.
+    /// Heals all network partitions.
     pub fn mend(&mut self) {
         self.cut.clear();
     }
 
-    /// Whether packets get from one machine to another.
+    /// Whether packets can currently get from `from` to `to`.
     pub fn reaches(&self, from: Host, to: Host) -> bool {
         !self.cut.contains(&(from, to))
     }
 
-    /// Sends a datagram. Says whether at least one copy is on its way.
+    /// Sends a datagram. Returns whether at least one copy is in flight.
     pub fn send(&mut self, from: Host, to: Host, packet: Packet) -> bool {
         self.send_much(0, from, to, packet)
     }
 
-    /// Sends what takes the link a while.
+    /// Sends a datagram, adding the time that the link needs to transmit `bytes`. Returns whether at least
+    /// one copy is in flight.
     pub fn send_much(&mut self, bytes: u64, from: Host, to: Host, packet: Packet) -> bool {
         let takes_ms = (bytes >> 20) * self.weather.mib_us / 1000;
         let mut sent = false;
@@ -233,7 +226,7 @@ impl Fabric {
         sent
     }
 
-    /// Sends the next message of a session.
+    /// Sends a message on a session's ordered stream. A loss breaks that direction of the stream permanently.
     pub fn stream(&mut self, session: u64, from: Host, to: Host, packet: Packet) {
         let (now_ms, reaches) = (self.now_ms, self.reaches(from, to));
         let breaks = !reaches || self.dice.chance(self.weather.breaks);
@@ -247,7 +240,7 @@ impl Fabric {
         }
     }
 
-    /// Whether a packet that was under way arrives after all.
+    /// Whether an in-flight packet is delivered. A partition or a broken stream drops it.
     pub fn arrives(&mut self, from: Host, to: Host, packet: &Packet) -> bool {
         let reaches = self.reaches(from, to);
         let (Packet::Up(session, _) | Packet::Down(session, _)) = packet else { return reaches };
@@ -256,24 +249,24 @@ impl Fabric {
         !stream.broken
     }
 
-    /// Notes for the checks that a container was started from nothing.
+    /// Records a container start for the invariant checker.
     pub fn started(&mut self, start: Start) {
         self.starts.push(start);
     }
 
-    /// What was started since the last time.
+    /// Drains the container starts recorded since the last call.
     pub fn take_starts(&mut self) -> Vec<Start> {
         std::mem::take(&mut self.starts)
     }
 
-    /// Notes what happens, for people.
+    /// Appends a line to the human-readable trace, if tracing is enabled.
     pub fn note(&mut self, line: impl FnOnce() -> String) {
         if let Some(trace) = &mut self.trace {
             trace.push(format!("{:>7} {}", self.now_ms, line()));
         }
     }
 
-    /// All notes.
+    /// Takes the recorded trace, which is empty if tracing is disabled.
     pub fn take_trace(&mut self) -> Vec<String> {
         self.trace.take().unwrap_or_default()
     }

@@ -1,6 +1,5 @@
-//! What breaks, and when. Each run draws its own climate first: some are
-//! calm, some are all at once, and some have a plot: a sequence that chance
-//! alone would hardly find.
+//! Fault injection: what fails, and when. Each run first draws a fault profile, from mild to severe. Some
+//! runs also play a scripted scenario: a sequence of faults that random injection would rarely produce.
 
 use crate::check::Entered;
 use crate::dice::Dice;
@@ -12,20 +11,20 @@ use crate::world::World;
 use dray_model::MigrationPhase;
 use scheduler_core::Replica;
 
-/// How often things break in one run.
+/// How often, and which, faults occur in one simulation run.
 #[derive(Debug, Clone, Copy)]
 pub struct Climate {
-    /// The shortest and longest time between two faults.
+    /// Minimum and maximum time between two random faults.
     pause_ms: (u64, u64),
-    /// The network's and the disks' part of it.
+    /// Network and disk fault rates.
     pub weather: Weather,
-    /// Whether machines boot, beside all else.
+    /// Whether faults include rebooting and powering off nodes.
     boots: bool,
 }
 
 impl Climate {
-    /// Draws a climate. Where traps lie in wait the rest is calmer, so that moves
-    /// come as far as there.
+    /// Draws a random profile. With failpoint injections armed, other faults are rarer, so that migrations
+    /// get far enough to hit the failpoints.
     pub fn draw(dice: &mut Dice, traps: bool) -> Climate {
         let longest = dice.range(1_000..12_000);
         let rough = dice.chance(500);
@@ -36,7 +35,7 @@ impl Climate {
                 doubled: dice.range(0..60),
                 breaks: dice.range(0..10),
                 slow_writes: if rough { 20 } else { dice.range(0..400) },
-                // No limit to speak of, 2 GB/s, 1 Gbit/s, and less.
+                // Unlimited, 2 GB/s, 1 Gbit/s and 0.5 Gbit/s.
                 mib_us: dice.pick(&[0, 500, 8_000, 16_000]).unwrap_or(0),
             },
             boots: dice.chance(600),
@@ -44,56 +43,54 @@ impl Climate {
     }
 }
 
-/// One thing that breaks or is mended.
+/// A fault to inject, or the healing of one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The network works again.
+    /// Heals all network partitions.
     Mend,
-    /// One machine reaches nobody.
+    /// Partitions a host from all others.
     Isolate(Host),
-    /// One machine reaches only some.
+    /// Partitions a host from a random subset of the others.
     IsolatePartly(Host),
-    /// Nothing gets from one machine to another.
+    /// Drops all packets from the first host to the second.
     CutOneWay(Host, Host),
-    /// Two nodes reach each other again.
+    /// Heals the link between two nodes.
     MendLink(u64, u64),
-    /// One scheduler doesn't reach the others; all nodes reach it.
+    /// Partitions a scheduler from the other schedulers. Nodes can still reach it.
     SplitScheduler(u64),
-    /// So many nodes reach no scheduler, but each other.
+    /// Partitions this many nodes from all schedulers. The nodes can still reach each other.
     Orphan(u64),
-    /// The leader reaches no other scheduler, and is stopped for so many
-    /// milliseconds; a node reaches no scheduler but this one.
+    /// Creates a stale leader: partitions the leader and the given node from the other schedulers, and pauses
+    /// the leader for the given milliseconds.
     Depose(u64, u64),
-    /// A scheduler's process is killed.
+    /// Kills a scheduler process.
     KillScheduler(u64),
-    /// All are, for a long while.
+    /// Kills all schedulers for 8 to 25 seconds.
     KillSchedulers,
-    /// A scheduler's process is stopped for so many milliseconds.
+    /// Pauses a scheduler process for the given milliseconds.
     PauseScheduler(u64, u64),
-    /// A scheduler's machine has its clock set ahead by so many milliseconds, or back.
+    /// Steps a scheduler's wall clock by the given milliseconds, forward or back.
     SetClock(u64, i64),
-    /// An agent's process is killed.
+    /// Kills a node's agent process.
     KillAgent(u64),
-    /// Nothing can be written to a node's ledger for so many milliseconds.
+    /// Fills a node's disk, so that its assignment can't be persisted for the given milliseconds.
     FillUp(u64, u64),
-    /// A machine boots.
+    /// Reboots a node.
     Reboot(u64),
-    /// A machine is switched off, and the user deletes it.
+    /// Powers off a node, which the user then deletes.
     SwitchOff(u64),
-    /// A container ends by itself.
+    /// Makes a random container on the node exit.
     Fall(u64),
 }
 
-/// A fault that waits for a migration to enter a phase.
+/// A fault that is injected when a migration enters a given phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ambush {
-    /// The phase.
     phase: MigrationPhase,
-    /// What is hit.
     victim: Victim,
 }
 
-/// What an ambush hits.
+/// The component that an [`Ambush`] makes fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Victim {
     SourceAgent,
@@ -106,7 +103,7 @@ enum Victim {
 }
 
 impl Ambush {
-    /// Draws one.
+    /// Draws a random migration phase and a component to fail in it.
     pub fn draw(dice: &mut Dice) -> Option<Ambush> {
         use MigrationPhase::{
             Aborted, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved, Restored,
@@ -122,8 +119,7 @@ impl Ambush {
         Some(Ambush { phase: dice.pick(&phases)?, victim: dice.pick(&victims)? })
     }
 
-    /// What it does to a migration that has just entered a phase, if it is
-    /// the one that it waits for.
+    /// Returns the fault to inject if a migration has just entered the awaited phase.
     fn strikes(self, entered: &Entered, leader: Option<u64>) -> Option<Fault> {
         let (source, target) = (number_of(&entered.source)?, number_of(&entered.target)?);
         if entered.phase != self.phase {
@@ -141,7 +137,7 @@ impl Ambush {
     }
 }
 
-/// Springs the ambushes that have waited for what just happened.
+/// Schedules the faults that were waiting for the given migration phase changes.
 pub fn ambush(world: &mut World, entered: &[Entered]) {
     let leader = leader(world);
     let mut faults = Vec::new();
@@ -150,7 +146,7 @@ pub fn ambush(world: &mut World, entered: &[Entered]) {
         faults.extend(fault);
         fault.is_none()
     });
-    // A moment later, so that some of what follows has begun.
+    // Delay the fault slightly, so that the new phase's work has started.
     for fault in faults {
         let wait_ms = world.fabric.dice.range(0..60);
         world.fabric.after(wait_ms, Event::Fault(fault));
@@ -162,13 +158,13 @@ fn leader(world: &World) -> Option<u64> {
     world.schedulers.values().find(leads).map(|scheduler| scheduler.id)
 }
 
-/// Lets a trap do what its victim doesn't do itself. One that finds nobody
-/// there waits for the next.
+/// Applies the effects of a fired injection that lie outside the failing step: kills and partitions. Re-arms
+/// the injection if the process to kill isn't running.
 pub fn spring(world: &mut World, sprung: Sprung) {
     let Sprung { trap, node, peer } = sprung;
     let is_up = |id: u64| world.nodes.get(&id).is_some_and(|node| node.up);
     let fault = match trap.strike {
-        // The step does.
+        // The migration step handles these actions itself.
         Strike::Fail | Strike::Pause => return world.fabric.traps.struck.count(trap),
         Strike::Kill => Some(Fault::KillAgent(node)),
         Strike::KillPeer => Some(Fault::KillAgent(peer)).filter(|_| is_up(peer)),
@@ -189,7 +185,7 @@ pub fn spring(world: &mut World, sprung: Sprung) {
     }
 }
 
-/// Draws the next fault of a storm.
+/// Draws the next random fault.
 fn draw(world: &mut World) -> Fault {
     let nodes = world.nodes.len() as u64;
     let dice = &mut world.fabric.dice;
@@ -214,29 +210,29 @@ fn draw(world: &mut World) -> Fault {
     }
 }
 
-/// The faults of a plot, each with its time in milliseconds.
+/// Draws a scripted scenario: a list of faults, each with its time in milliseconds.
 pub fn plot(dice: &mut Dice, nodes: u64, loss_ms: u64) -> Vec<(u64, Fault)> {
     let node = dice.range(1..nodes + 1);
     let begin_ms = dice.range(12_000..20_000);
     let lost_ms = begin_ms + loss_ms;
     let later_ms = lost_ms + dice.range(1_000..6_000);
     match dice.range(0..8) {
-        // A node is cut off until its tasks run elsewhere; then nobody leads.
+        // A node is partitioned until its tasks run elsewhere; then all schedulers go down.
         0 => vec![
             (begin_ms, Fault::Isolate(Host::Node(node))),
             (later_ms, Fault::KillSchedulers),
             (later_ms + dice.range(0..1_000), Fault::Mend),
         ],
-        // More than half of the nodes think that nobody leads.
+        // More than half of the nodes believe that there is no leader.
         1 => vec![(begin_ms, Fault::Orphan(nodes / 2 + 1)), (later_ms + 10_000, Fault::Mend)],
-        // A leader is deposed and doesn't know, and some node still hears it.
+        // The leader is deposed without knowing it, and one node still talks to it.
         2 => vec![(begin_ms, Fault::Depose(node, dice.range(0..3_000))), (later_ms, Fault::Mend)],
-        // A node comes back just when it is declared lost.
+        // A node reconnects just as it is declared lost.
         3 => vec![
             (begin_ms, Fault::Isolate(Host::Node(node))),
             (lost_ms - 600 + dice.range(0..800), Fault::Mend),
         ],
-        // No clock can be trusted.
+        // The schedulers' wall clocks jump back and forth.
         4 => {
             let set =
                 |(ms, number): (i64, u64)| (begin_ms + 7_000 * number, Fault::SetClock(number % 3 + 1, ms));
@@ -246,15 +242,15 @@ pub fn plot(dice: &mut Dice, nodes: u64, loss_ms: u64) -> Vec<(u64, Fault)> {
                 .map(set)
                 .collect()
         }
-        // Agents act on what they can't write down, and their successors know less.
+        // Agents act on assignments they can't persist, so restarted agents have stale ones.
         5 => (1..=nodes).map(|node| (begin_ms / 2, Fault::FillUp(node, dice.range(5_000..40_000)))).collect(),
-        // A machine is off for good.
+        // A node is powered off and deleted.
         6 => vec![(begin_ms, Fault::SwitchOff(node))],
         _ => Vec::new(),
     }
 }
 
-/// Breaks or mends the next thing of a storm, and looks for the one after.
+/// Injects a random fault and schedules the next one.
 pub fn strike(world: &mut World) {
     let (shortest, longest) = world.climate.pause_ms;
     let wait_ms = world.fabric.dice.range(shortest..longest);
@@ -263,7 +259,7 @@ pub fn strike(world: &mut World) {
     befall(world, fault);
 }
 
-/// Lets a fault happen.
+/// Applies a fault to the simulated cluster.
 pub fn befall(world: &mut World, fault: Fault) {
     world.fabric.note(|| format!("fault: {fault:?}"));
     let hosts = machines(world);
@@ -328,7 +324,7 @@ pub fn befall(world: &mut World, fault: Fault) {
     }
 }
 
-/// Only what the cluster knows can be deleted.
+/// Powers off a node, but only a registered one, because the user must be able to delete it.
 fn switch_off(world: &mut World, id: u64) {
     let is_known = world.latest().is_some_and(|state| state.node(&name(id)).is_some());
     if let Some(node) = world.nodes.get_mut(&id).filter(|node| node.up && is_known) {
@@ -342,7 +338,7 @@ fn machines(world: &World) -> Vec<Host> {
     nodes.chain(world.schedulers.keys().map(|id| Host::Scheduler(*id))).collect()
 }
 
-/// Both ways.
+/// Partitions two hosts from each other in both directions.
 fn cut(fabric: &mut Fabric, one: Host, other: Host) {
     if one != other {
         fabric.set_cut(one, other, true);
@@ -367,7 +363,7 @@ fn kill_scheduler(world: &mut World, id: u64, away_ms: Option<u64>) {
     }
 }
 
-/// Some container of a node ends by itself.
+/// Makes a random container on the node exit.
 fn fall(world: &mut World, id: u64) {
     let Some(node) = world.nodes.get_mut(&id) else { return };
     let instances: Vec<_> = node.kernel.containers.keys().cloned().collect();

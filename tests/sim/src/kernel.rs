@@ -1,65 +1,62 @@
-//! A node's kernel: containers that count while they run, and shims that
-//! freeze them when a lease ends.
+//! A node's simulated kernel. Containers increment a counter while they run, and their shims freeze them when
+//! the lease expires.
 
 use dray_model::ids::{InstanceId, MigrationId};
 use std::collections::BTreeMap;
 
-/// All containers of one machine.
+/// All containers on one node.
 #[derive(Debug, Default)]
 pub struct Kernel {
-    /// By instance.
     pub containers: BTreeMap<InstanceId, Container>,
 }
 
-/// How many pages of memory a container has.
+/// Number of memory pages in a simulated container.
 pub const PAGES: usize = 16;
 
-/// What is in each page: the count at which it was last written.
+/// A container's memory. Each page holds the counter value at which it was last written.
 pub type Memory = [u64; PAGES];
 
-/// One container and its shim.
+/// A simulated container and its shim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Container {
-    /// Names one run from its first instruction on, wherever it goes.
+    /// Identifies one execution of a task. A migration preserves the ID; a restart or checkpoint restore gets
+    /// a new one.
     pub life: u64,
-    /// For how many milliseconds that run has run.
+    /// The execution's progress, in milliseconds of run time.
     pub counter: u64,
-    /// What the run has in memory.
     pub memory: Memory,
-    /// Pages that have not come with it, a bit for each: who writes to one waits
-    /// until it has.
+    /// Bitmask of pages that post-copy hasn't fetched yet. A write to such a page blocks until it arrives.
     pub missing: u16,
-    /// Whether any has come since this was last looked at.
+    /// Whether a missing page has arrived since the checker last verified the memory.
     pub fetched: bool,
-    /// How much of its time it may run, in permille: its quota.
+    /// CPU quota, in permille of wall time.
     pub quota_permille: u64,
-    /// What that was before it was lowered, on the disk beside it.
+    /// The CPU quota before throttling. Stored on disk, so it survives an agent restart.
     pub quota_kept: Option<u64>,
-    /// What its processes do.
     pub state: State,
-    /// The migration for which it was frozen last.
+    /// The migration that most recently froze the container.
     pub frozen_for: Option<MigrationId>,
-    /// When its shim freezes it, on the node's own clock; `None`: never.
+    /// Lease expiry on the node's local clock, when the shim freezes the container. `None` means no lease is
+    /// needed.
     pub lease_ms: Option<u64>,
 }
 
-/// What a container's processes do.
+/// The state of a simulated container's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// There are none yet; a shim waits to restore them.
+    /// No processes exist yet; the shim is waiting to restore them.
     Waiting,
-    /// Run, unless the lease has ended.
+    /// Running, unless the lease has expired.
     Running,
-    /// Frozen for a migration, at the source.
+    /// Frozen on the source node for a migration.
     Frozen,
-    /// Restored and held, at the target.
+    /// Restored on the target node, but not yet allowed to run.
     Held,
-    /// They ended.
     Exited,
 }
 
 impl Container {
-    /// A container whose processes begin.
+    /// Creates a running container with zeroed counter and memory.
     pub fn begun(life: u64, lease_ms: Option<u64>) -> Container {
         Container {
             life,
@@ -75,9 +72,8 @@ impl Container {
         }
     }
 
-    /// Writes memory on the way to a count. Each run has some pages that it
-    /// writes all the time, and comes to the others now and then; a few write
-    /// all of them faster than they can be sent.
+    /// Advances the counter to `count`, writing memory on the way. Most executions have a few hot pages and
+    /// touch the rest occasionally; one in six dirties all pages faster than they can be sent.
     fn run_to(&mut self, count: u64) {
         let (hot, every) = if self.life % 6 == 5 { (PAGES as u64, 1) } else { (1 + self.life % 4, 8) };
         for now in self.counter + 1..=count {
@@ -91,40 +87,42 @@ impl Container {
         }
     }
 
-    /// Whether two runs write the same pages at the same counts.
+    /// Whether two executions write the same pages at the same counter values.
     pub fn writes_alike(life: u64, other: u64) -> bool {
         life % 12 == other % 12
     }
 
-    /// Lowers its quota. Keeps the first that was found: a later one is ours.
+    /// Lowers the CPU quota. Only the first call saves the old quota, because later calls would see a
+    /// throttled one.
     pub fn slow_down(&mut self, permille: u64) {
         self.quota_kept.get_or_insert(self.quota_permille);
         self.quota_permille = permille;
     }
 
-    /// Gives it back what it had. Nothing else does.
+    /// Restores the saved CPU quota. Nothing else undoes throttling.
     pub fn lift(&mut self) {
         self.quota_permille = self.quota_kept.take().unwrap_or(self.quota_permille);
     }
 
-    /// Whether a page is still to come.
+    /// Whether post-copy has yet to fetch the page.
     pub fn lacks(&self, page: usize) -> bool {
         self.missing & 1 << page != 0
     }
 
-    /// Whether it has in memory what it has written, as far as it is there.
+    /// Whether every present page matches what a replay of the execution would have written.
     pub fn remembers(&self) -> bool {
         let mut again = Container::begun(self.life, None);
         again.run_to(self.counter);
         (0..PAGES).all(|page| self.lacks(page) || again.memory[page] == self.memory[page])
     }
 
-    /// Whether its processes run now.
+    /// Whether the container is running and its lease hasn't expired at `local_ms`.
     pub fn runs(&self, local_ms: u64) -> bool {
         self.state == State::Running && self.lease_ms.is_none_or(|end| local_ms < end)
     }
 
-    /// Lets time pass; says from what count it ran on, if it ran.
+    /// Runs the container from `from_ms` to `to_ms`. Returns its previous counter value, or `None` if it
+    /// didn't run.
     pub fn pass(&mut self, from_ms: u64, to_ms: u64) -> Option<u64> {
         let end = self.lease_ms.map_or(to_ms, |end| end.min(to_ms));
         let ran = end.saturating_sub(from_ms);

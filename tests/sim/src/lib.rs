@@ -1,16 +1,15 @@
-//! A whole cluster in one thread, under virtual time: three schedulers, some
-//! nodes, a user, and everything that can go wrong between them.
+//! Deterministic simulation of a whole cluster in one thread under virtual time: three schedulers, some
+//! nodes, a user, and injected faults.
 //!
-//! What is shipped runs here as it is: `scheduler-core`'s replicas, planner,
-//! tracker and assignments, and `agent-core`'s reconciling, observing and
-//! reporting. What is around them is made of this crate: hosts ([`scheduler`],
-//! [`node`]) that follow the rules written in those crates, a network
-//! ([`fabric`]) that loses, delays, reorders and cuts, disks that forget what
-//! wasn't synced, clocks that run at different speeds and are set, and a kernel
-//! ([`kernel`]) whose containers count while they run.
+//! The production decision logic runs unmodified: the Raft replica, planner, liveness tracker and assignments
+//! of `scheduler-core`, and the reconciliation, observation and reporting of `agent-core`. This crate
+//! simulates everything around them: hosts ([`scheduler`], [`node`]) that follow the contracts documented in
+//! those crates, a network ([`fabric`]) that drops, delays, reorders and partitions, disks that lose unsynced
+//! writes, clocks that drift and jump, and a kernel ([`kernel`]) whose containers increment a counter while
+//! they run.
 //!
-//! After **every** event [`check`] asks whether the promises of the design
-//! hold. A run is a function of its seed: a failure prints it.
+//! After **every** event, [`check`] verifies the cluster's invariants. A run is fully determined by its seed,
+//! which a failure prints.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
@@ -35,10 +34,10 @@ pub use world::{Figures, World};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Runs one seed to its end.
+/// Runs the simulation for one seed to completion.
 ///
 /// # Errors
-/// A promise was broken; the error says which, when, and what led to it.
+/// Returns the violated invariant with its virtual time and, if `trace` is set, the preceding events.
 pub fn run(seed: u64, trace: bool) -> Result<Figures, Box<Failure>> {
     let mut world = World::new(seed, trace);
     match world.run() {
@@ -50,16 +49,16 @@ pub fn run(seed: u64, trace: bool) -> Result<Figures, Box<Failure>> {
     }
 }
 
-/// What came of many seeds.
+/// The combined results of running a range of seeds.
 #[derive(Debug, Default)]
 pub struct Sweep {
-    /// All runs that ended well, together.
+    /// Summed statistics of all successful runs.
     pub total: Figures,
-    /// The others.
+    /// The runs that violated an invariant.
     pub failures: Vec<Failure>,
 }
 
-/// Runs seeds on all processors; tells of each failure as soon as it is found.
+/// Runs seeds in parallel on all CPUs, calling `tell` for each failure as soon as it is found.
 pub fn sweep(seeds: Range<u64>, trace: bool, tell: impl Fn(&Failure) + Sync) -> Sweep {
     let next = AtomicU64::new(seeds.start);
     let work = || {
@@ -93,16 +92,15 @@ impl Sweep {
     }
 }
 
-/// A broken promise.
+/// A simulation run that violated an invariant.
 #[derive(Debug)]
 pub struct Failure {
-    /// How to see it again.
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// When, in milliseconds of virtual time.
+    /// Virtual time of the violation, in milliseconds.
     pub at_ms: u64,
-    /// What.
     pub broken: Broken,
-    /// What happened before, if it was traced.
+    /// The events that preceded the violation; empty unless tracing was enabled.
     pub lately: Vec<String>,
 }
 

@@ -1,5 +1,6 @@
-//! A cluster without faults for trying the balancer: the shipped state, metrics and planner, and nodes that share their CPUs
-//! among what their tasks want. The planner sees only what the tasks get. Migrations take no time.
+//! A fault-free cluster model for testing the load balancer. It uses the production state machine, metrics
+//! and planner, with nodes that share their CPUs in proportion to task demand. The planner sees only actual
+//! usage, not demand. Migrations are instantaneous.
 
 use dray_model::assignment::{MigrationReport, TaskReport};
 use dray_model::migration::{Engine, Milestone, Side};
@@ -16,17 +17,17 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// What a task wants: cores, and bytes of memory.
+/// A task's resource demand: CPU cores and bytes of memory.
 pub type Wants = (f32, u64);
 
-/// The cluster.
+/// A fault-free model of a cluster, driven directly by commands.
 #[derive(Debug)]
 pub struct Model {
-    /// The replicated state.
+    /// The schedulers' replicated state.
     pub state: State,
-    /// The leader's time.
+    /// The leader's clock, in milliseconds.
     pub now_ms: u64,
-    /// What the leader has heard.
+    /// The usage that nodes have reported to the leader.
     pub metrics: Metrics,
     balancer: Balancer,
 }
@@ -38,21 +39,18 @@ impl Default for Model {
     }
 }
 
-/// The name of the node with this index.
+/// Returns the name of the node with the given index, such as `n00007`.
 pub fn node_name(index: usize) -> NodeName {
     format!("n{index:05}").parse().expect("a valid name")
 }
 
-/// The index in the name of a node or a workload.
+/// Parses the index from a model node or workload name, such as `n00007` or `w00007`.
 pub fn index_of(name: &str) -> usize {
     name[1..].parse().expect("a name of the model")
 }
 
 impl Model {
-    /// Applies a command.
-    ///
-    /// # Errors
-    /// The state machine's refusal.
+    /// Applies an operation to the state machine as the next log entry.
     pub fn apply(&mut self, op: Op) -> Result<Reply, Refusal> {
         let index = self.state.applied() + 1;
         apply(&mut self.state, index, &Command::new(self.now_ms, op)).result
@@ -62,7 +60,7 @@ impl Model {
         self.apply(op).expect("the model's own command is accepted");
     }
 
-    /// Adds a node. Nodes are in three zones, in turn.
+    /// Adds a node. Nodes are assigned to three zones round-robin.
     pub fn add_node(&mut self, cpu_millis: u64, memory_bytes: u64, counted: Counted) {
         let index = self.state.nodes().len();
         let ip = Ipv4Addr::from(0xC612_0000 + u32::try_from(index).expect("few nodes"));
@@ -86,10 +84,7 @@ impl Model {
         }
     }
 
-    /// Adds a workload with these requests, and these further fields in its template.
-    ///
-    /// # Errors
-    /// The state machine's refusal.
+    /// Adds a service with the given resource `requests`. `template` supplies additional template fields.
     pub fn add_workload(
         &mut self,
         index: usize,
@@ -107,10 +102,10 @@ impl Model {
             .map(|_| name)
     }
 
-    /// Creates a task and starts it on a node.
+    /// Creates a task and starts it on the given node.
     ///
     /// # Errors
-    /// The node can't take it. It is pending then.
+    /// Fails if the node can't accept the task, which then stays pending.
     pub fn place(&mut self, workload: &WorkloadName, slot: u32, node: usize) -> Result<(), Refusal> {
         let task = TaskId { workload: workload.clone(), slot };
         self.must(Op::CreateTask { workload: workload.clone(), slot });
@@ -119,7 +114,7 @@ impl Model {
         Ok(())
     }
 
-    /// Lets the leader place what waits.
+    /// Runs the planner until it has nothing left to do, which places pending tasks.
     pub fn settle(&mut self) {
         loop {
             let steps = plan(&self.state, self.now_ms, &Config::default()).steps;
@@ -139,7 +134,7 @@ impl Model {
         let task = self.state.task(id).expect("the task exists");
         let phase = if task.desired == Desired::Run { TaskPhase::Running } else { TaskPhase::Stopped };
         let report = TaskReport::new(id.clone(), task.epoch, phase, self.now_ms);
-        self.report(&task.node.clone().expect("it has a node"), vec![report], Vec::new());
+        self.report(&task.node.clone().expect("the task is placed on a node"), vec![report], Vec::new());
     }
 
     fn report(&mut self, node: &NodeName, tasks: Vec<TaskReport>, migrations: Vec<MigrationReport>) {
@@ -157,7 +152,7 @@ impl Model {
         });
     }
 
-    /// Lets time pass, after which all nodes report. Returns how many cores the tasks of each node have wanted.
+    /// Advances time by `ms`, then has all nodes report usage. Returns each node's total CPU demand in cores.
     pub fn run_for(&mut self, ms: u64, wants: impl Fn(&TaskId) -> Wants) -> Vec<f32> {
         let first = History::from_slots(&[], 0, 0, self.now_ms);
         self.now_ms += ms;
@@ -190,18 +185,18 @@ impl Model {
         self.state.nodes().values().map(measure).collect()
     }
 
-    /// The load as the leader sees it.
+    /// Returns node and task loads as the leader sees them.
     pub fn loads(&self) -> Loads {
         self.metrics.loads(&self.state, self.now_ms)
     }
 
-    /// One round of the leader's balancer. Returns the migrations, which have succeeded.
+    /// Runs one balancing round, completes its migrations, and returns them.
     pub fn balance(&mut self) -> Vec<Migration> {
         let (loads, mut done) = (self.loads(), Vec::new());
         for op in self.balancer.round(&self.state, &loads, self.now_ms) {
             let planned = if let Op::Rebalance { chosen, .. } = &op { chosen.len() } else { 0 };
             if let Reply::Migrations { ids } = self.apply(op).expect("the balancer's command is accepted") {
-                assert_eq!(ids.len(), planned, "the log refuses a planned migration");
+                assert_eq!(ids.len(), planned, "the state machine rejected a planned migration");
                 done.extend(ids.iter().filter_map(|id| self.state.migration(*id).cloned()));
             }
         }
@@ -227,33 +222,34 @@ impl Model {
     }
 }
 
-/// One day of tasks without requests, in steps of five minutes.
+/// A one-day usage trace in five-minute steps, for tasks without resource requests.
 #[derive(Debug, Clone, Default)]
 pub struct Day {
-    /// What each task wants in each step.
+    /// Resource demand, indexed by task and then by step.
     pub wants: Vec<Vec<Wants>>,
-    /// The node on which each task starts.
+    /// The index of each task's initial node.
     pub start: Vec<usize>,
-    /// How many nodes there are.
+    /// Number of nodes.
     pub nodes: usize,
-    /// The cores of each node.
+    /// CPU cores per node.
     pub cores: u64,
 }
 
-/// What came of a [`Day`].
+/// The result of replaying a [`Day`] against the balancer.
 #[derive(Debug, Clone, Default)]
 pub struct Replay {
-    /// For each step after the first: the cores that each node's tasks wanted, and how many nodes had tasks.
+    /// For each step after the first: each node's CPU demand in cores, and the number of nodes with tasks.
     pub steps: Vec<(Vec<f32>, usize)>,
-    /// The migrations, each with its step.
+    /// The migrations performed, each with the index of its step.
     pub migrations: Vec<(usize, Migration)>,
 }
 
-/// The length of a step.
+/// Duration of one trace step: five minutes.
 pub const STEP_MS: u64 = 300_000;
 
 impl Day {
-    /// Balances after each step; the placement then has to carry the next.
+    /// Replays the trace, balancing after each step. The resulting placement must then serve the next step's
+    /// demand.
     pub fn replay(&self, mode: dray_model::balancer::BalancerMode) -> Replay {
         let (mut model, mut replay) = (Model::default(), Replay::default());
         (0..self.nodes).for_each(|_| model.add_node(self.cores * 1000, 1 << 50, Counted::new()));
@@ -276,7 +272,8 @@ impl Day {
     }
 }
 
-/// `numpy.random.default_rng(1)`, which is PCG64. With it, replays start from the same placement as the reference model's.
+/// Reimplements `numpy.random.default_rng(1)` (PCG64), so that replays start from the same placement as the
+/// reference model.
 #[derive(Debug)]
 pub struct NumpyRng(u128);
 
@@ -295,12 +292,12 @@ impl NumpyRng {
         ((self.0 >> 64) as u64 ^ self.0 as u64).rotate_right((self.0 >> 122) as u32)
     }
 
-    /// A number from `low` to `high`.
+    /// Returns a uniformly distributed number from `low` to `high`.
     pub fn uniform(&mut self, low: f64, high: f64) -> f32 {
         (low + (high - low) * (self.next() >> 11) as f64 / (1u64 << 53) as f64) as f32
     }
 
-    /// The numbers below `count`, shuffled.
+    /// Returns a random permutation of `0..count`.
     pub fn permutation(mut self, count: usize) -> Vec<usize> {
         let mut words =
             std::iter::repeat_with(|| self.next()).flat_map(|word| [word as u32, (word >> 32) as u32]);

@@ -1,4 +1,4 @@
-//! Runs any number of seeds: `dray-sim --seeds 10000 --first 1`.
+//! Runs the cluster simulation for a range of seeds: `dray-sim --seeds 10000 --first 1`.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +9,7 @@ use std::time::Instant;
 
 const USAGE: &str = "usage: dray-sim [--seeds N] [--first SEED] [--trace]";
 
-/// From so many seeds on, each step of a move must have been struck by everything.
+/// With at least this many seeds, every fault action must have been injected at every migration failpoint.
 const ENOUGH: u64 = 10_000;
 
 fn main() -> ExitCode {
@@ -45,13 +45,13 @@ fn run_all(first: u64, seeds: u64, trace: bool) -> ExitCode {
     let each = took.as_secs_f64() * 1000.0 / seeds.max(1) as f64;
     println!("{}", total.strikes);
     println!(
-        "{seeds} seeds, {} broken, {:.1} s, {each:.1} ms each: {total:?}",
+        "{seeds} seeds, {} failed, {:.1} s, {each:.1} ms each: {total:?}",
         failures.len(),
         took.as_secs_f64()
     );
     let missing = if seeds < ENOUGH { Vec::new() } else { total.strikes.missing() };
     for Trap { point, strike } in &missing {
-        println!("never: {} struck by {strike:?}", point.name());
+        println!("not covered: failpoint {} was never injected with {strike:?}", point.name());
     }
     if failures.is_empty() && missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

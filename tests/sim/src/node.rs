@@ -1,10 +1,9 @@
-//! A node: a machine with a kernel, a ledger that survives, and an agent that
+//! A simulated node: a kernel, a persisted assignment that survives crashes, and an agent whose memory
 //! doesn't.
 //!
-//! The host of `agent-core`. It follows the rules that the cores state:
-//! accepted assignments go to the ledger first; nothing is begun before a
-//! session has given the full set; a lease is renewed by an acknowledged
-//! heartbeat, or extended, before it ends, when there is no leader anywhere.
+//! This module hosts `agent-core` and follows its contract. An accepted assignment is persisted first. No
+//! action starts before a session has delivered a full assignment. A lease is renewed by an acknowledged
+//! heartbeat, or extended before it expires if the cluster has no leader.
 
 mod copy;
 mod disk;
@@ -46,208 +45,192 @@ pub use disk::{SnapshotPart, Written};
 pub use keep::Saved;
 pub use receive::Frozen;
 
-/// A clock that nobody sets, and that runs at its own speed.
+/// A monotonic clock that is never stepped, but drifts relative to virtual time.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
-    /// What it shows at the beginning, in milliseconds.
+    /// The clock's reading at virtual time zero, in milliseconds.
     pub offset_ms: u64,
-    /// How much of it passes in a second, in milliseconds.
+    /// Milliseconds that the clock advances per virtual second.
     pub rate: u64,
 }
 
 impl Clock {
-    /// What it shows.
+    /// Returns the clock's reading at virtual time `now_ms`.
     pub fn local(self, now_ms: u64) -> u64 {
         self.offset_ms + now_ms * self.rate / 1000
     }
 }
 
-/// What an agent tells a scheduler.
+/// A session message from an agent to a scheduler.
 #[derive(Debug, Clone)]
 pub enum FromNode {
-    /// Always first.
+    /// The first message of every session, which registers the node.
     Hello {
-        /// Who.
         node: NodeName,
-        /// What it is.
+        /// The node's capacity, addresses and capabilities.
         about: Box<About>,
-        /// The latest log position that it has acted on.
+        /// The latest log position that the agent has acted on.
         seen: Option<LogPosition>,
     },
-    /// It is there.
     Beat {
-        /// Counts from one.
+        /// Sequence number within the session, starting at 1.
         sequence: u64,
-        /// The generation of the assignment that it goes by.
+        /// Generation of the assignment that the agent is following.
         told: u64,
     },
-    /// What it observed.
+    /// Changes in the node's observed state.
     Report {
-        /// Of tasks.
         tasks: Vec<TaskReport>,
-        /// Of migrations.
         migrations: Vec<MigrationReport>,
-        /// Of checkpoints.
         checkpoints: Vec<CheckpointReport>,
-        /// Whether there is no file of any other.
+        /// Whether `checkpoints` lists every checkpoint file on the node.
         all_checkpoints: bool,
-        /// Volumes that it has removed, as it was told.
+        /// Volumes that the agent removed as its assignment requested.
         discarded_volumes: Vec<VolumeDir>,
-        /// Second copies that are newer states now.
+        /// Volume replicas that were updated to a newer snapshot.
         copies: Vec<CopyReport>,
     },
 }
 
-/// What agents tell each other.
+/// A message between two node agents.
 #[derive(Debug, Clone)]
 pub enum Peer {
-    /// When did you last hear from a leader?
+    /// Asks how long ago the peer last had contact with a leader.
     Ask {
-        /// Names the question.
+        /// Query ID, echoed in the response.
         question: u64,
     },
-    /// So long ago, or never.
+    /// Reports how long ago the sender last had contact with a leader.
     Tell {
-        /// The question.
+        /// ID of the query being answered.
         question: u64,
-        /// In milliseconds.
+        /// Milliseconds since the last acknowledged heartbeat was sent, or `None` if there was none.
         age_ms: Option<u64>,
     },
-    /// What a task has written since the round before.
+    /// A pre-copy round: the pages dirtied since the previous round.
     Pages(Round),
-    /// What was left of it, and the frozen task itself.
+    /// The final transfer of a migration: the remaining dirty pages and the frozen task's state.
     Checkpoint {
-        /// The last round.
         round: Round,
-        /// The task.
         frozen: Frozen,
     },
-    /// Which pages did not come along?
+    /// Post-copy request from the target for missing pages.
     Want {
-        /// The migration.
         migration: MigrationId,
-        /// These, a bit for each.
+        /// Bitmask of the missing pages.
         pages: u16,
     },
-    /// Some of them, or the word that there are none.
+    /// The source's response to a post-copy page request.
     Have {
-        /// The migration.
         migration: MigrationId,
-        /// Pages and what is in them; `None`: they are gone.
+        /// Page indexes with their contents, or `None` if the source no longer has the memory.
         pages: Option<Vec<(usize, u64)>>,
     },
-    /// Who has the file of a checkpoint?
+    /// Requests a checkpoint file from a node that holds it.
     AskFile {
-        /// The checkpoint.
         name: CheckpointName,
     },
-    /// The file of a checkpoint.
+    /// Delivers a requested checkpoint file.
     File {
-        /// The checkpoint.
         name: CheckpointName,
-        /// What is in it.
         saved: Saved,
     },
-    /// A snapshot of a consistency group whose replica the other one keeps.
+    /// A snapshot of a volume consistency group, sent to the node that holds its replica.
     Copy {
-        /// When it was taken.
+        /// Wall-clock time at which the snapshot was taken.
         at_ms: u64,
-        /// Each volume's part.
+        /// One part per volume.
         parts: Vec<SnapshotPart>,
     },
-    /// Whether a round arrived and was taken in.
+    /// The target's acknowledgment or rejection of a transfer round.
     Received {
-        /// The stream.
+        /// ID of the transfer stream.
         stream: u64,
-        /// The round.
         round: u32,
-        /// Whether.
         taken: bool,
     },
 }
 
-/// A node's own timers.
+/// A timer of a simulated node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Timer {
-    /// Look after the session: open one, beat, give a silent one up.
+    /// Maintains the scheduler session: opens one, sends heartbeats, and abandons a silent one.
     Session,
-    /// Look after the lease.
+    /// Checks whether the lease needs to be extended without a leader.
     Lease,
-    /// Look after the files of checkpoints.
+    /// Syncs checkpoint files and volume replicas.
     Keep,
-    /// The others had their time to answer.
+    /// The deadline for peers to answer the leader query with this ID.
     Judge(u64),
-    /// Reconcile again.
+    /// Runs reconciliation again.
     Wake,
-    /// Ask for memory that did not come along.
+    /// Requests the instance's missing post-copy pages.
     Fetch(InstanceId),
-    /// A worker has come so far.
+    /// The instance's job with this number reaches its next step.
     Work(InstanceId, u64, work::Step),
-    /// The agent begins, after a crash or a boot.
+    /// Starts the agent after a crash or a boot.
     Start,
 }
 
-/// A machine and its agent.
+/// A simulated machine and its node agent.
 #[derive(Debug)]
 pub struct Node {
-    /// Counts from one.
+    /// Node number, starting at 1.
     pub id: u64,
-    /// Counts the agent's processes.
+    /// Incarnation of the agent process. Timers of earlier incarnations are ignored.
     pub process: u64,
-    /// Counts the machine's boots.
+    /// Number of times the machine has booted.
     pub boot: u64,
-    /// Whether the agent's process is there.
+    /// Whether the agent process is running.
     pub up: bool,
-    /// Whether the machine is switched off, and only a user has it begin again.
+    /// Whether the machine is powered off. Unlike after a reboot, it doesn't come back by itself.
     pub off: bool,
-    /// The machine's clock.
     pub clock: Clock,
-    /// What runs.
     pub kernel: Kernel,
-    /// Files of checkpoints on its disk.
+    /// Checkpoint files on the node's disk.
     pub kept: BTreeMap<CheckpointName, Saved>,
-    /// What is in the volumes on its disk.
+    /// Contents of the volumes on the node's disk.
     pub volumes: BTreeMap<VolumeDir, Written>,
-    /// How many runs began here.
+    /// Counter for allocating execution IDs on this node.
     lives: u64,
-    /// Instances that ended by themselves here.
+    /// Instances that exited on their own here, or went down with the machine.
     fell: BTreeSet<InstanceId>,
-    /// How many sessions there were, so that each has its own number.
+    /// Counter for allocating unique session IDs.
     sessions: u64,
-    /// The last assignment that was accepted, and the lease.
+    /// The last accepted assignment.
     page: Assignment,
     lease_ms: u64,
-    /// What is in the ledger of it, and until when nothing can be written there.
+    /// The assignment as persisted on disk. Writes to it fail until `full_ms`.
     ledger: Assignment,
     full_ms: u64,
     agent: Agent,
 }
 
-/// What a process forgets.
+/// The agent's in-memory state, which is lost when the process exits.
 #[derive(Debug, Default)]
 struct Agent {
     observed: Observed,
-    /// Whether a leader has said what to run since the process began.
+    /// Whether a leader has sent an assignment since the process started.
     is_current: bool,
     session: Option<Session>,
-    /// Which scheduler to try next.
+    /// Index of the scheduler to try next.
     next: u64,
     /// When the last acknowledged heartbeat was sent.
     sent_ms: Option<u64>,
-    /// When there was no leader anywhere.
+    /// Send time of the last leader query that confirmed a cluster-wide leader outage.
     outage_ms: Option<u64>,
     question: Option<Question>,
     questions: u64,
     jobs: BTreeMap<InstanceId, Job>,
     job: u64,
-    /// Frozen tasks whose dump this process has made, or tried to.
+    /// Frozen instances that this process has dumped, or tried to dump.
     held: BTreeSet<InstanceId>,
-    /// The other node of the last move that an instance had a part in.
+    /// For each instance, the peer node of its most recent migration.
     peers: BTreeMap<InstanceId, u64>,
 }
 
 impl Node {
-    /// A machine whose agent is about to begin.
+    /// Creates a node whose agent hasn't started yet.
     pub fn new(id: u64, clock: Clock) -> Node {
         Node {
             id,
@@ -270,12 +253,11 @@ impl Node {
         }
     }
 
-    /// Its name.
     pub fn name(&self) -> NodeName {
         name(self.id)
     }
 
-    /// The latest log position that it has acted on.
+    /// Returns the latest log position that the agent has acted on.
     pub fn seen(&self) -> Option<LogPosition> {
         self.page.position
     }
@@ -288,9 +270,9 @@ impl Node {
         fabric.after(ms, Happening::Node(self.id, self.process, timer));
     }
 
-    /// The process begins: it looks at what is there and asks for a session.
+    /// Starts the agent: loads the persisted assignment, adopts existing containers, and starts its timers.
     fn start(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{}'s agent begins", self.id));
+        fabric.note(|| format!("node-{} agent starts", self.id));
         self.up = true;
         self.kernel.containers.values_mut().for_each(Container::lift);
         self.page = self.ledger.clone();
@@ -301,42 +283,42 @@ impl Node {
         self.after(300, Timer::Keep, fabric);
     }
 
-    /// The process ends; containers and their shims stay.
+    /// Kills the agent. Containers and their shims keep running.
     pub fn crash(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{}'s agent is killed", self.id));
+        fabric.note(|| format!("node-{} agent is killed", self.id));
         self.end(fabric);
     }
 
-    /// The machine ends and boots again; nothing runs any more.
+    /// Reboots the machine, which destroys all its containers.
     pub fn reboot(&mut self, fabric: &mut Fabric) {
         fabric.note(|| format!("node-{} reboots", self.id));
         self.halt();
         self.end(fabric);
     }
 
-    /// The machine is switched off.
+    /// Powers off the machine until `switch_on` is called.
     pub fn switch_off(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{} is switched off", self.id));
+        fabric.note(|| format!("node-{} is powered off", self.id));
         self.halt();
         self.stop(fabric);
         self.off = true;
     }
 
-    /// It is switched on again, soon.
+    /// Powers the machine back on. The agent starts within 8 seconds.
     pub fn switch_on(&mut self, fabric: &mut Fabric) {
-        fabric.note(|| format!("node-{} is switched on again", self.id));
+        fabric.note(|| format!("node-{} is powered on", self.id));
         self.off = false;
         let wait = fabric.dice.range(1..8_000);
         self.after(wait, Timer::Start, fabric);
     }
 
-    /// Nothing runs any more.
+    /// Destroys all containers and increments the boot count.
     fn halt(&mut self) {
         self.boot += 1;
         self.fell.extend(std::mem::take(&mut self.kernel).containers.into_keys());
     }
 
-    /// For so long nothing can be written to its ledger.
+    /// Makes persisting the assignment fail for the next `ms` milliseconds.
     pub fn fill_up(&mut self, ms: u64, fabric: &Fabric) {
         self.full_ms = fabric.now_ms + ms;
     }
@@ -348,31 +330,31 @@ impl Node {
     }
 
     fn stop(&mut self, fabric: &Fabric) {
-        // What was owed was tried again.
+        // Stands in for the agent's retries of a failed write.
         self.write_ledger(fabric);
         self.up = false;
         self.process += 1;
     }
 
-    /// The process ends, and begins anew after a while.
+    /// Stops the agent and schedules its restart after a random delay.
     fn end(&mut self, fabric: &mut Fabric) {
         self.stop(fabric);
         let wait = fabric.dice.delay(50..3_000, 3_000..25_000);
         self.after(wait, Timer::Start, fabric);
     }
 
-    /// A container ends by itself.
+    /// Makes a running container exit on its own.
     pub fn fall(&mut self, id: &InstanceId, fabric: &mut Fabric) {
         let Some(container) = self.kernel.containers.get_mut(id) else { return };
         if container.state == State::Running {
-            fabric.note(|| format!("{id} falls"));
+            fabric.note(|| format!("{id} exits"));
             container.state = State::Exited;
             self.fell.insert(id.clone());
             self.happened(id, exited(id, fabric.now_ms), fabric);
         }
     }
 
-    /// A timer of the present process has run out.
+    /// Handles an expired timer of the current agent process.
     pub fn on(&mut self, timer: Timer, fabric: &mut Fabric) {
         match timer {
             Timer::Start => self.start(fabric),
@@ -386,7 +368,7 @@ impl Node {
         }
     }
 
-    /// A packet has arrived.
+    /// Handles an incoming packet.
     pub fn take_in(&mut self, from: Host, packet: Packet, fabric: &mut Fabric) {
         match (from, packet) {
             (Host::Scheduler(_), Packet::Down(session, message)) => {
@@ -397,7 +379,7 @@ impl Node {
         }
     }
 
-    /// Another agent says something.
+    /// Handles a message from another agent.
     fn hear(&mut self, from: u64, peer: Peer, fabric: &mut Fabric) {
         match peer {
             Peer::Ask { question } => {
@@ -425,7 +407,7 @@ impl Node {
         fabric.send(self.host(), Host::Node(to), Packet::Peer(Box::new(peer)))
     }
 
-    /// Takes in what happened to an instance, then acts.
+    /// Records an event for an instance in the observed state, then reconciles.
     fn happened(&mut self, id: &InstanceId, event: Event, fabric: &mut Fabric) {
         if self.up {
             fabric.note(|| format!("node-{} {id}: {event:?}", self.id));
@@ -434,7 +416,7 @@ impl Node {
         }
     }
 
-    /// Writes the ledger, if it can be written, and acts.
+    /// Adopts a new assignment, persists it unless the disk is full, and reconciles.
     fn accept(&mut self, assignment: Assignment, fabric: &mut Fabric) {
         self.page = assignment;
         self.write_ledger(fabric);
@@ -443,12 +425,12 @@ impl Node {
         self.act(fabric);
     }
 
-    /// Begins what is to be done, and tells the scheduler what is new.
+    /// Reconciles: starts the required actions and reports changes to the scheduler.
     fn act(&mut self, fabric: &mut Fabric) {
         if self.agent.is_current {
             let todo = reconcile(&self.page, &self.agent.observed, fabric.now_ms);
             for (id, action) in todo.actions {
-                fabric.note(|| format!("node-{} {id}: begins {}", self.id, work::name(&action)));
+                fabric.note(|| format!("node-{} {id}: starts action {}", self.id, work::name(&action)));
                 begin(&mut self.agent.observed, &id, &action, fabric.now_ms);
                 self.begin(&id, action, fabric);
             }
@@ -461,7 +443,7 @@ impl Node {
         self.report(Reports::of(&self.page, &self.agent.observed), fabric);
     }
 
-    /// A task that takes part in no transfer, and is still slowed down.
+    /// Returns an instance that is still CPU-throttled although it isn't being migrated, if any.
     pub fn slowed_for_nothing(&self) -> Option<&InstanceId> {
         let runs = |id: &InstanceId| {
             self.agent.observed.instances.get(id).is_some_and(|have| have.stage == Stage::Running)
@@ -470,7 +452,7 @@ impl Node {
         slow.find(|(id, _)| self.up && runs(id)).map(|(id, _)| id)
     }
 
-    /// Finds again what an earlier process left; only looks.
+    /// Rebuilds the observed state from the containers that a previous agent process left. Changes nothing.
     fn adopt(&self, now_ms: u64) -> Observed {
         let instances = self.kernel.containers.iter().map(|(id, container)| {
             let (stage, side, failure) = match container.state {
@@ -490,7 +472,7 @@ impl Node {
         Observed { instances: instances.collect() }
     }
 
-    /// An instance's part in a migration, according to the ledger.
+    /// Returns an instance's role in a migration, according to the persisted assignment.
     fn part(&self, id: &InstanceId, side: Side, failure: Option<&str>) -> Option<Part> {
         let mut mine = self.page.migrations.values().filter(|m| m.side == side && m.task.task == id.task);
         mine.next().map(|m| Part {
@@ -504,7 +486,7 @@ impl Node {
     fn about(&self) -> About {
         let network = u32::from(Ipv4Addr::new(10, 77, 0, 0));
         let underlay_ip = Ipv4Addr::from(network + u32::try_from(self.id).unwrap_or_default());
-        // One in four can't find changed pages: it stops and copies.
+        // One node in four has no dirty page tracking, and falls back to stop-and-copy.
         let engines = (!self.id.is_multiple_of(4)).then_some(Engine::WriteProtect).into_iter().collect();
         About {
             boot_id: format!("boot-{}", self.boot),
@@ -517,17 +499,17 @@ impl Node {
     }
 }
 
-/// The name of a node.
+/// Returns the name for a node number, such as `node-3`.
 pub fn name(id: u64) -> NodeName {
     format!("node-{id}").parse().expect("a valid name")
 }
 
-/// The number of a node.
+/// Parses the node number from a name such as `node-3`.
 pub fn number_of(name: &NodeName) -> Option<u64> {
     name.as_str().strip_prefix("node-")?.parse().ok()
 }
 
-/// The number of the node whose agent listens there.
+/// Returns the number of the node whose agent listens on `address`.
 fn number_of_address(address: &SocketAddr) -> Option<u64> {
     match address.ip() {
         std::net::IpAddr::V4(ip) => Some(u64::from(ip.octets()[3])),
@@ -535,7 +517,7 @@ fn number_of_address(address: &SocketAddr) -> Option<u64> {
     }
 }
 
-/// How a container ends: those of a job have done their work by then.
+/// Builds a container's exit status: 0 for the job workload, 137 (killed) for all others.
 fn exit(id: &InstanceId, at_ms: u64) -> Exit {
     let code = if id.task.workload.as_str() == JOB { 0 } else { 137 };
     Exit { code, signal: 0, oom_killed: false, node_oom: false, at_ms }
@@ -545,7 +527,7 @@ fn exited(id: &InstanceId, at_ms: u64) -> Event {
     Event::Exited { exit: exit(id, at_ms), stable: false, reason: None }
 }
 
-/// Makes the next assignment of a session's last.
+/// Applies a diff to a session's assignment. Returns whether the diff applied cleanly.
 fn next_assignment(assignment: &mut Assignment, diff: AssignmentDiff) -> bool {
     assignment.apply(diff).is_ok()
 }

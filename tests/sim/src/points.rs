@@ -1,56 +1,55 @@
-//! The agents' failpoints, and faults that lie in wait there.
+//! The agents' migration failpoints, and the faults injected at them.
 //!
-//! The points have the names that the agents' own have
-//! (`tests/e2e/src/faults.rs`). Each run sets some traps: pairs of a point and
-//! a kind of strike. Which ones goes by the seed, in turns, so that any stretch
-//! of seeds sets all pairs about equally often.
+//! The failpoints have the same names as in the real agent (`tests/e2e/src/faults.rs`). Each run arms a few
+//! injections, which pair a failpoint with a fault action. The seed selects them in rotation, so any range of
+//! seeds arms all pairs about equally often.
 
 use std::fmt;
 use std::ops::Range;
 
-/// Where in a move an agent has come to.
+/// A named point in a migration at which a fault can be injected into an agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Point {
-    /// Target: before it reports Prepared.
+    /// On the target, before it reports `Prepared`.
     TargetPrepared,
-    /// Source: nothing was copied yet.
+    /// On the source, before any memory is copied.
     SourcePreCopy,
-    /// Target: the first pages have arrived; none is put away.
+    /// On the target, after the first pages arrive and before they are stored.
     TargetReceivingPages,
-    /// Source: the task was slowed down; before the next round.
+    /// On the source, after throttling the task and before the next pre-copy round.
     SourceThrottled,
-    /// Source: about to freeze the task; it still runs.
+    /// On the source, just before freezing the task.
     SourceConverged,
-    /// Source: frozen, and not dumped yet.
+    /// On the source, after the freeze and before the dump.
     SourceDumping,
-    /// Source: dumped; nothing of that is sent.
+    /// On the source, after the dump and before any of it is sent.
     SourceFrozen,
-    /// Source: some of it is sent.
+    /// On the source, when the dump is partly sent.
     SourceSending,
-    /// Target: everything has arrived; the source doesn't know yet.
+    /// On the target, after all data has arrived and before it is acknowledged.
     TargetSealed,
-    /// Source: the target has everything.
+    /// On the source, after the target has acknowledged all data.
     SourceSent,
-    /// Target: has everything; before it restores.
+    /// On the target, after all data has arrived and before the restore.
     TargetReceived,
-    /// Target: half restored.
+    /// On the target, halfway through the restore.
     TargetJoining,
-    /// Target: restored and held; before it reports that.
+    /// On the target, after the restore and before reporting it.
     TargetRestored,
-    /// Source: about to set the task running again.
+    /// On the source, just before thawing the task.
     SourceThawing,
-    /// Target: about to remove what an aborted move has left.
+    /// On the target, just before removing the leftovers of an aborted migration.
     TargetRemoving,
-    /// Target: the log says Committed; not resumed.
+    /// On the target, after the commit and before the task resumes.
     TargetCommitted,
-    /// Target: the task runs, and nobody knows it.
+    /// On the target, after the task resumes and before reporting it.
     TargetFilling,
-    /// Source: the log says Committed; nothing was killed.
+    /// On the source, after the commit and before killing the frozen processes.
     SourceCommitted,
 }
 
 impl Point {
-    /// All of them, in the order in which a move comes there.
+    /// All failpoints, in the order in which a migration reaches them.
     pub const ALL: [Point; 18] = [
         Point::TargetPrepared,
         Point::SourcePreCopy,
@@ -72,7 +71,7 @@ impl Point {
         Point::SourceCommitted,
     ];
 
-    /// What the agents call it.
+    /// Returns the failpoint's name in the real agent.
     pub fn name(self) -> &'static str {
         match self {
             Point::TargetPrepared => "target-prepared",
@@ -97,25 +96,24 @@ impl Point {
     }
 }
 
-/// What happens to who has come to a point.
+/// The fault that is injected when an agent reaches a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Strike {
-    /// The step fails.
+    /// The migration step returns an error.
     Fail,
-    /// The agent is killed, and started later.
+    /// The agent is killed, and restarts later.
     Kill,
-    /// The step is held up.
+    /// The migration step is delayed.
     Pause,
-    /// The other side's agent is killed.
+    /// The agent at the other end of the migration is killed.
     KillPeer,
-    /// The leader is killed.
+    /// The leading scheduler is killed.
     KillLeader,
-    /// The two nodes don't reach each other for a while.
+    /// The source and target nodes are temporarily partitioned.
     Cut,
 }
 
 impl Strike {
-    /// All of them.
     pub const ALL: [Strike; 6] =
         [Strike::Fail, Strike::Kill, Strike::Pause, Strike::KillPeer, Strike::KillLeader, Strike::Cut];
 
@@ -126,31 +124,28 @@ impl Strike {
             Strike::Pause => "paused",
             Strike::KillPeer => "peer killed",
             Strike::KillLeader => "leader killed",
-            Strike::Cut => "link cut",
+            Strike::Cut => "partitioned",
         }
     }
 }
 
-/// A strike that lies in wait at a point.
+/// A fault action armed at a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trap {
-    /// Where.
     pub point: Point,
-    /// What for.
     pub strike: Strike,
 }
 
-/// How many traps a run has that has any.
+/// Number of injections armed in a run that has any.
 const TRAPS: u64 = 6;
-/// From one trap to the next: shares no factor with the number of pairs, and
-/// leads to another point and another strike.
+/// Step between consecutive injections in the list of (failpoint, action) pairs. It is coprime to the number
+/// of pairs, and changes both failpoint and action.
 const STRIDE: u64 = 43;
-/// A run's traps are at points of one stretch of a move: few moves would come
-/// to the later ones if they were struck before. A stretch that few come to has
-/// more runs.
+/// Index ranges of `Point::ALL`. A run's injections all come from one range, because few migrations would
+/// reach late failpoints after faults at early ones. Rarely reached ranges are listed twice.
 const STRETCHES: [Range<usize>; 11] =
     [0..2, 2..3, 3..4, 4..6, 6..8, 8..10, 10..12, 12..15, 12..15, 15..18, 15..18];
-/// What its traps do there, in turns: the two that say most come twice.
+/// The rotation of fault actions. `Fail` and `Kill` are the most revealing, so they appear twice.
 const TURNS: [Strike; 8] = [
     Strike::Fail,
     Strike::Kill,
@@ -163,7 +158,7 @@ const TURNS: [Strike; 8] = [
 ];
 
 impl Trap {
-    /// Those of a run; one run in twelve has none.
+    /// Returns the injections to arm for a seed. One seed in twelve has none.
     pub fn of(seed: u64) -> Vec<Trap> {
         let runs = STRETCHES.len() as u64 + 1;
         let stretch = usize::try_from(seed % runs).ok().and_then(|number| STRETCHES.get(number).cloned());
@@ -181,22 +176,22 @@ fn pairs(points: &[Point], strikes: &[Strike]) -> Vec<Trap> {
     points.iter().flat_map(at).collect()
 }
 
-/// How often each point was struck by what.
+/// How often each fault action was injected at each failpoint.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Strikes([[u64; Strike::ALL.len()]; Point::ALL.len()]);
 
 impl Strikes {
-    /// How often.
+    /// Returns how often `strike` was injected at `point`.
     pub fn of(&self, point: Point, strike: Strike) -> u64 {
         self.0[point as usize][strike as usize]
     }
 
-    /// One more.
+    /// Records one fired injection.
     pub fn count(&mut self, trap: Trap) {
         self.0[trap.point as usize][trap.strike as usize] += 1;
     }
 
-    /// Both together.
+    /// Adds two sets of counts.
     #[must_use]
     pub fn plus(mut self, other: &Strikes) -> Strikes {
         let theirs = other.0.iter().flatten();
@@ -204,7 +199,7 @@ impl Strikes {
         self
     }
 
-    /// What never happened.
+    /// Returns the (failpoint, action) pairs that were never injected.
     pub fn missing(&self) -> Vec<Trap> {
         pairs(&Point::ALL, &Strike::ALL)
             .into_iter()
@@ -219,10 +214,10 @@ impl fmt::Debug for Strikes {
     }
 }
 
-/// A row for each point.
+/// Formats a table with one row per failpoint and one column per fault action.
 impl fmt::Display for Strikes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:<24}", "struck at")?;
+        write!(f, "{:<24}", "failpoint")?;
         Strike::ALL.iter().try_for_each(|strike| write!(f, "{:>15}", strike.name()))?;
         for point in Point::ALL {
             write!(f, "\n{:<24}", point.name())?;
@@ -232,38 +227,38 @@ impl fmt::Display for Strikes {
     }
 }
 
-/// A trap that was sprung, and by whom.
+/// An injection that has fired, with the nodes of the affected migration.
 #[derive(Debug, Clone, Copy)]
 pub struct Sprung {
-    /// Which.
     pub trap: Trap,
-    /// The node that has come to its point.
+    /// The node that reached the failpoint.
     pub node: u64,
-    /// The node at the other end of the move.
+    /// The node at the other end of the migration.
     pub peer: u64,
 }
 
-/// The traps of a run.
+/// The armed and fired failpoint injections of one run.
 #[derive(Debug, Default)]
 pub struct Traps {
     armed: Vec<Trap>,
     sprung: Vec<Sprung>,
-    /// What they did.
+    /// Counts of the injections that took effect.
     pub struck: Strikes,
 }
 
 impl Traps {
-    /// Sets some.
+    /// Arms injections. Each fires at most once.
     pub fn arm(&mut self, traps: impl IntoIterator<Item = Trap>) {
         self.armed.extend(traps);
     }
 
-    /// Takes all away.
+    /// Removes all armed injections.
     pub fn disarm(&mut self) {
         self.armed.clear();
     }
 
-    /// An agent has come to a point: what strikes it there.
+    /// Called when an agent reaches a failpoint. Fires the first injection armed there, if any, and returns
+    /// its action.
     pub fn reach(&mut self, point: Point, node: u64, peer: u64) -> Option<Strike> {
         let found = self.armed.iter().position(|trap| trap.point == point)?;
         let trap = self.armed.remove(found);
@@ -271,7 +266,7 @@ impl Traps {
         Some(trap.strike)
     }
 
-    /// What was sprung since this was last asked.
+    /// Drains the injections that have fired since the last call.
     pub fn take_sprung(&mut self) -> Vec<Sprung> {
         std::mem::take(&mut self.sprung)
     }

@@ -1,4 +1,4 @@
-//! What must hold for the replicas of volumes, whenever the log has changed.
+//! Volume replication invariants, checked whenever the Raft log has advanced.
 
 use crate::check::Broken;
 use crate::node::{Node, Written, number_of};
@@ -10,13 +10,13 @@ use scheduler_core::replication::VolumeGroup;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Compares the replicas with the nodes' disks, and with what they were before.
+/// Checks volume replicas against the nodes' disks and against the previous state.
 #[derive(Debug, Default)]
 pub struct ReplicaCheck {
     before: BTreeMap<TaskId, SeenGroup>,
-    /// How often a replica became the primary because a node was lost.
+    /// Number of times a replica became the primary because a node was lost.
     pub failovers: u64,
-    /// How often a replica became the primary because an idle group left its node.
+    /// Number of times a replica became the primary because an idle consistency group left its node.
     pub promotions: u64,
 }
 
@@ -24,16 +24,14 @@ pub struct ReplicaCheck {
 struct SeenGroup {
     first: Volume,
     complete: Option<VolumeCopy>,
-    /// What is in the complete replica. Times can't be compared: nodes stamp snapshots, and the leader a former primary.
+    /// Contents of the complete replica. Timestamps aren't comparable, because nodes stamp snapshots while
+    /// the leader stamps a former primary.
     written: Option<Written>,
     is_replicated: bool,
 }
 
 impl ReplicaCheck {
-    /// Checks the newest state.
-    ///
-    /// # Errors
-    /// Names the rule that is broken.
+    /// Checks the replication invariants against the newest state. The error names the violated invariant.
     pub fn check(&mut self, state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), Broken> {
         let mut seen = BTreeMap::new();
         for group in VolumeGroup::all(state).filter(|group| !group.first().id.is_left_behind()) {
@@ -74,26 +72,27 @@ fn is_one_snapshot_on_one_node(
     nodes: &BTreeMap<u64, Node>,
 ) -> Result<(), &'static str> {
     let has_none = group.volumes().all(|volume| volume.copy.is_none());
-    require(has_none || group.replica_node().is_some(), "all volumes of a task are replicated to one node")?;
+    require(has_none || group.replica_node().is_some(), "all volumes of a task must be replicated to the same node")?;
     let Some(complete) = group.complete_replica() else { return Ok(()) };
     let part = |volume: &Volume| {
         read(nodes, &complete.node, &volume.replicas().find(|one| one.node == complete.node)?.dir)
     };
     let parts: Vec<Option<Written>> = group.volumes().map(part).collect();
-    require(parts[0].is_some(), "a complete replica is on its node's disk")?;
-    require(parts.iter().all(|part| *part == parts[0]), "the volumes of a replica are of one moment")?;
+    require(parts[0].is_some(), "a complete replica must exist on its node's disk")?;
+    require(parts.iter().all(|part| *part == parts[0]), "all volumes of a replica must come from the same snapshot")?;
     let primary = read(nodes, &group.first().node, &group.first().dir);
-    require(!complete.in_sync || parts[0] == primary, "a replica that is in sync has the last write")
+    require(!complete.in_sync || parts[0] == primary, "an in-sync replica must contain the last write")
 }
 
-/// Only a checkpoint, or the user's deleting the node, gives a task with replicated volumes new ones.
+/// Checks that a task with replicated volumes gets new ones only through a checkpoint restore, or after the
+/// user deletes its node.
 fn never_starts_empty(state: &State, before: &SeenGroup, now: &SeenGroup) -> Result<(), &'static str> {
     let is_same = lineage(&before.first.dir) == lineage(&now.first.dir);
     let is_restored = state.task(&now.first.id.task).is_some_and(|task| task.restore.is_some());
     let is_asked = is_restored || state.node(&before.first.node).is_none();
     require(
         is_same || is_asked || !before.is_replicated || !now.is_replicated,
-        "a replicated volume never starts empty by itself",
+        "a replicated volume must not start empty without a user request",
     )
 }
 
@@ -103,7 +102,7 @@ fn complete_replica_stays(state: &State, before: &SeenGroup, now: &SeenGroup) ->
     };
     let is_kept = |volume: &Volume| volume.dir == old.dir || volume.replicas().any(|one| one.dir == old.dir);
     let has_newer = now.written.is_some() && now.written >= before.written;
-    // One batch of the log can drop an unwanted replica and turn replication on again.
+    // A single batch of log entries can drop an unwanted replica and re-enable replication.
     let is_turned_off = !before.is_replicated || !now.is_replicated;
     let is_unwanted = is_turned_off || lineage(&before.first.dir) != lineage(&now.first.dir);
     let is_primary_ready =
@@ -111,11 +110,12 @@ fn complete_replica_stays(state: &State, before: &SeenGroup, now: &SeenGroup) ->
     let may_go = has_newer || (is_unwanted && is_primary_ready);
     require(
         may_go || state.volumes().records().values().any(is_kept),
-        "a complete replica stays until a newer one is complete",
+        "a complete replica must be kept until a newer one is complete",
     )
 }
 
-/// The simulated user never forces a failover, except by deleting the node.
+/// Checks that a failover loses no more than `maxLag`. The simulated user never forces a failover, except by
+/// deleting the node.
 fn is_within_max_lag(state: &State, before: &SeenGroup, replica: &VolumeCopy) -> Result<(), &'static str> {
     let lost = state.node(&before.first.node).filter(|node| node.liveness == Liveness::Lost);
     let lag_ms = lost
@@ -123,11 +123,11 @@ fn is_within_max_lag(state: &State, before: &SeenGroup, replica: &VolumeCopy) ->
         .map_or(0, |node| node.since_ms.saturating_sub(replica.at_ms.unwrap_or(0)));
     require(
         !before.is_replicated || Duration::from_millis(lag_ms) <= MAX_LAG,
-        "a failover beyond maxLag waits for the user",
+        "a failover that exceeds maxLag must wait for the user",
     )
 }
 
-/// What all directories of one volume have in common, wherever it has been.
+/// Returns the directory name prefix that identifies a volume across all nodes it has been on.
 pub fn lineage(dir: &VolumeDir) -> &str {
     dir.as_str().split('@').next().unwrap_or_default()
 }

@@ -1,9 +1,7 @@
-//! A scheduler's host: a replica, its disk, the leader's loop and the agents'
-//! sessions.
+//! A simulated scheduler: a Raft replica, its disk, the leader loop and the agent sessions.
 //!
-//! The host of `scheduler-core`. It performs effects in their order: what may
-//! go early, then the disk, then the rest; while the disk works, everything
-//! that arrives waits.
+//! This module hosts `scheduler-core` and performs its effects in the required order: messages that may be
+//! sent early, then the disk write, then everything else. All input is queued while a write is in progress.
 
 mod disk;
 mod lead;
@@ -29,55 +27,55 @@ use scheduler_core::{Change, Command, Concerned, Level, Op, Replica, State};
 use sessions::Session;
 use std::collections::BTreeMap;
 
-/// A tick of raft's clock, in milliseconds.
+/// Duration of one Raft tick, in milliseconds.
 const TICK_MS: u64 = 100;
 
-/// What a scheduler tells an agent.
+/// A session message from a scheduler to an agent.
 #[derive(Debug, Clone)]
 pub enum ToNode {
-    /// Another scheduler leads.
+    /// This scheduler can't accept the session; the agent should try the leader.
     Elsewhere {
-        /// Which, if it is known.
+        /// The leader's ID, if known.
         leader: Option<u64>,
     },
-    /// The session is over.
+    /// The scheduler has closed the session.
     Closed,
-    /// Come in.
+    /// The scheduler has accepted the session.
     Welcome {
-        /// How often to beat.
+        /// Heartbeat interval.
         heartbeat_ms: u64,
-        /// How long a lease is.
+        /// Lease duration.
         lease_ms: u64,
     },
-    /// What to run.
+    /// The node's complete assignment.
     Full(Box<Assignment>),
-    /// What is different.
+    /// Changes since the previous assignment.
     Diff(Box<AssignmentDiff>),
-    /// A heartbeat came while this scheduler led.
+    /// Confirms that a heartbeat arrived while this scheduler was the leader.
     Ack {
-        /// Which.
+        /// The heartbeat's sequence number.
         sequence: u64,
     },
 }
 
-/// A scheduler's own timers.
+/// A timer of a simulated scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Timer {
-    /// Raft's clock.
+    /// Advances Raft's logical clock.
     Tick,
-    /// The disk is done.
+    /// The pending disk write has completed.
     Persisted,
-    /// The leader's loop.
+    /// Runs one iteration of the leader loop.
     Look,
-    /// A snapshot is written down.
+    /// The background snapshot write has completed.
     Written,
-    /// The process goes on after a pause.
+    /// The process resumes after a pause.
     GoOn,
-    /// The process begins.
+    /// The process starts.
     Start,
 }
 
-/// What waits while the disk works or the process is stopped.
+/// Input that is queued during a disk write or while the process is paused.
 #[derive(Debug)]
 enum Input {
     Tick,
@@ -88,54 +86,55 @@ enum Input {
     Request(Request),
 }
 
-/// Who waits for a proposal.
+/// The originator of a Raft proposal, which awaits its result.
 #[derive(Debug, Clone)]
 enum Proposer {
     Nobody,
     Planner,
     Hello(u64),
-    /// The hold that a node has caused in a term.
+    /// A cluster hold caused by a node: node ID and Raft term.
     Hold(u64, u64),
     Report(u64),
     User(u64),
 }
 
-/// Who waits for a read.
+/// The originator of a linearizable read, which awaits its result.
 #[derive(Debug, Clone)]
 enum Reader {
-    /// The leader's loop, to be sure of its election.
+    /// The leader loop, confirming its election in the given term.
     Term(u64),
-    /// A heartbeat of a session.
+    /// A heartbeat that awaits acknowledgment: session ID and sequence number.
     Beat(u64, u64),
-    /// The user.
+    /// A user's read, with its request number.
     User(u64),
 }
 
-/// A process and its disk.
+/// A simulated scheduler process and its disk.
 pub struct Scheduler {
-    /// The voter's number.
+    /// Raft voter ID.
     pub id: u64,
-    /// Counts the processes.
+    /// Incarnation of the process. Timers of earlier incarnations are ignored.
     pub process: u64,
-    /// The machine's clock that nobody sets.
+    /// The machine's monotonic clock.
     pub clock: Clock,
-    /// What the time of day is ahead of it, in milliseconds.
+    /// Offset of the wall clock from the monotonic clock, in milliseconds.
     pub set_ms: i64,
-    /// A leader's time.
+    /// The clock that timestamps commands while this scheduler leads.
     leads_by: scheduler_core::Clock,
-    /// The highest level that its program knows: others are installed now and then.
+    /// The highest cluster version that the installed binary supports. A restart may install another binary.
     pub knows: Level,
-    /// The voters that its configuration names.
+    /// The Raft voters listed in the scheduler's config.
     pub peers: Vec<u64>,
-    /// Whether an operator is tampering with the schedulers: then a process may refuse to run, and the machine stays up.
+    /// Whether the operator error phase is active. If so, the process may refuse to run while its machine
+    /// stays up.
     pub is_tampered_with: bool,
     admission: Admission,
     timing: Timing,
     planning: Planning,
-    /// `None` while the process isn't there.
+    /// The Raft replica; `None` while the process is down.
     pub replica: Option<Replica>,
     disk: Disk,
-    /// What is being made durable.
+    /// Effects whose disk write is in progress.
     writing: Option<Effects>,
     paused: bool,
     waiting: Vec<Input>,
@@ -143,18 +142,18 @@ pub struct Scheduler {
     readers: BTreeMap<Ticket, Reader>,
     sessions: BTreeMap<u64, Session>,
     leading: Option<Leading>,
-    /// What all nodes take and keep of checkpoints, as of the last entry that changed it.
+    /// Every node's checkpoint assignments, as of the last log entry that changed them.
     duties: Duties,
-    /// A node that an entry concerned, although the entry didn't say so.
+    /// Describes a node whose assignment a log entry changed without marking the node as affected.
     overlooked: Option<String>,
-    /// A snapshot that another thread is writing down.
+    /// A snapshot that a simulated background thread is writing.
     drafted: Option<Box<Finished>>,
-    /// A digest of what each entry changed, for comparing replicas.
+    /// The changes that each log entry produced, for comparing replicas.
     pub history: BTreeMap<u64, Vec<Change>>,
 }
 
 impl Scheduler {
-    /// A machine whose process is about to begin.
+    /// Creates a scheduler whose process hasn't started yet.
     pub fn new(id: u64, clock: Clock, timing: Timing, planning: Planning) -> Scheduler {
         Scheduler {
             id,
@@ -188,7 +187,7 @@ impl Scheduler {
         Host::Scheduler(self.id)
     }
 
-    /// The state, if the process is there.
+    /// Returns the replicated state, or `None` while the process is down.
     pub fn state(&self) -> Option<&State> {
         self.replica.as_ref().map(Replica::state)
     }
@@ -201,7 +200,7 @@ impl Scheduler {
         if self.disk.is_quarantined {
             return Ok(());
         }
-        fabric.note(|| format!("scheduler-{} begins", self.id));
+        fabric.note(|| format!("scheduler-{} starts", self.id));
         let config = Config {
             id: self.id,
             voters: self.peers.clone(),
@@ -223,7 +222,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// The process is killed. What the disk was at is there or isn't.
+    /// Kills the process and restarts it after `away_ms`, or a random delay. A disk write in progress is
+    /// either completed or lost.
     pub fn crash(&mut self, away_ms: Option<u64>, fabric: &mut Fabric) {
         fabric.note(|| format!("scheduler-{} is killed", self.id));
         if let Some(effects) = self.writing.take().filter(|_| fabric.dice.chance(500)) {
@@ -241,7 +241,8 @@ impl Scheduler {
         self.after(away_ms.unwrap_or(soon_ms), Timer::Start, fabric);
     }
 
-    /// Another version is there for the next process, or the same. Nobody installs an older one once the level is raised.
+    /// Picks the binary version for the next process. An older version is never installed once the cluster
+    /// version has been raised.
     fn install(&self, fabric: &mut Fabric) -> Level {
         let first = self.state().is_none_or(|state| state.level() == Level::FIRST);
         match fabric.dice.range(0..10) {
@@ -252,13 +253,13 @@ impl Scheduler {
         }
     }
 
-    /// The latest version is installed, and begins.
+    /// Installs the latest version and restarts the process.
     pub fn upgrade(&mut self, fabric: &mut Fabric) {
         self.crash(Some(100), fabric);
         self.knows = Level::TEST_NEXT;
     }
 
-    /// Raises the level, if this scheduler leads.
+    /// Proposes the next cluster version, if this scheduler is the leader.
     pub fn raise_level(&mut self, fabric: &mut Fabric) {
         let next = self.state().map(|state| state.level().next()).filter(|next| *next <= Level::TEST_NEXT);
         if let Some(to) = next.filter(|_| self.leads()) {
@@ -266,23 +267,21 @@ impl Scheduler {
         }
     }
 
-    /// The process is stopped for a while, and doesn't know.
+    /// Pauses the process for `ms` milliseconds without its knowledge, like SIGSTOP.
     pub fn pause(&mut self, ms: u64, fabric: &mut Fabric) {
-        fabric.note(|| format!("scheduler-{} is stopped for {ms} ms", self.id));
+        fabric.note(|| format!("scheduler-{} is paused for {ms} ms", self.id));
         self.paused = true;
         self.after(ms, Timer::GoOn, fabric);
     }
 
-    /// A timer of the present process has run out.
-    ///
-    /// # Errors
-    /// The process would stop for good.
+    /// Handles an expired timer of the current process. Fails if the scheduler hits a fatal error.
     pub fn on(&mut self, timer: Timer, seed: u64, fabric: &mut Fabric) -> Result<(), Broken> {
         match timer {
             Timer::Start => {
                 return match self.start(seed, fabric) {
                     Ok(()) => Ok(()),
-                    // The level was raised just when an older version was installed: it says so, and goes.
+                    // The cluster version was raised just as an older binary was installed. That binary
+                    // refuses to start, so upgrade it.
                     Err(StartError::Level(_)) => {
                         self.upgrade(fabric);
                         Ok(())
@@ -293,7 +292,7 @@ impl Scheduler {
             }
             Timer::Tick => {
                 self.after(TICK_MS * 1000 / self.clock.rate, Timer::Tick, fabric);
-                // Ticks that come while nobody looks are not made up for.
+                // Ticks missed while the process is busy or paused are dropped.
                 if self.is_free() {
                     self.waiting.push(Input::Tick);
                 }
@@ -311,10 +310,7 @@ impl Scheduler {
         self.pump(fabric)
     }
 
-    /// A packet has arrived.
-    ///
-    /// # Errors
-    /// The process would stop for good.
+    /// Handles an incoming packet. Fails if the scheduler hits a fatal error.
     pub fn receive(&mut self, from: Host, packet: Packet, fabric: &mut Fabric) -> Result<(), Broken> {
         if self.replica.is_none() {
             if let (Host::Node(node), Packet::Up(session, _), true) = (from, packet, self.is_tampered_with) {
@@ -337,8 +333,7 @@ impl Scheduler {
         !self.paused && self.writing.is_none() && self.replica.is_some()
     }
 
-    /// Takes in what waits, and performs what follows, until the disk has to
-    /// work or nothing is left.
+    /// Processes queued input and performs its effects, until a disk write starts or nothing is left.
     fn pump(&mut self, fabric: &mut Fabric) -> Result<(), Broken> {
         while self.is_free() {
             for input in std::mem::take(&mut self.waiting) {
@@ -373,7 +368,7 @@ impl Scheduler {
         let Some(replica) = &mut self.replica else { return Ok(()) };
         match input {
             Input::Tick => replica.tick(),
-            // What can't be used is as good as lost.
+            // An unusable message is treated as lost.
             Input::Raft(bytes) => drop(replica.step(&bytes)),
             Input::SnapshotSent(to, arrived) => replica.snapshot_sent(to, arrived),
             Input::Snapshot(finished) => replica.finish_snapshot(*finished)?,
@@ -407,7 +402,7 @@ impl Scheduler {
         }
     }
 
-    /// Everything that had to wait for the disk.
+    /// Performs the effects that had to wait for the disk write.
     fn finish(&mut self, effects: Effects, fabric: &mut Fabric) {
         self.send_all(effects.messages, fabric);
         let mut concerned = if effects.restored { Concerned::everyone() } else { Concerned::default() };
@@ -467,14 +462,14 @@ impl Scheduler {
         }
     }
 
-    /// By what a leader stamps and plans.
+    /// Returns the time that the leader uses to stamp commands and to plan.
     fn now_ms(&mut self, fabric: &Fabric) -> u64 {
         let run_ms = self.clock.local(fabric.now_ms);
         let logged_ms = self.state().map_or(0, State::clock_ms);
         self.leads_by.now_ms(run_ms.saturating_add_signed(self.set_ms), run_ms, logged_ms)
     }
 
-    /// The user asks for something. One that doesn't lead says so.
+    /// Handles a user's write or read request. A non-leader responds with `NotTaken`.
     fn serve(&mut self, request: Request, fabric: &mut Fabric) {
         let now_ms = self.now_ms(fabric);
         let Some(replica) = &mut self.replica else { return };

@@ -1,8 +1,8 @@
-//! A user who writes, reads, and interferes.
+//! A simulated user who writes, reads, and issues random cluster operations.
 //!
-//! One workload, `ledger`, has no tasks and a label that counts: each write
-//! is repeated with the same request id until it is acknowledged, and no read
-//! may ever show less than what was acknowledged before it began.
+//! A workload named "ledger" has no tasks and serves as a counter, stored in a label. Each increment is
+//! retried with the same request ID until it is acknowledged. No read may return less than the value
+//! acknowledged before the read started.
 
 use crate::check::Broken;
 use crate::fabric::{Event, Fabric, Host, Packet};
@@ -16,73 +16,71 @@ use scheduler_core::{Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long the user waits for an answer before asking another scheduler.
+/// How long the user waits for a response before retrying on a random scheduler.
 const PATIENCE_MS: u64 = 1_500;
 
 /// The `maxLag` of replicated volumes. Short, so that some failovers have to wait.
 pub const MAX_LAG: Duration = Duration::from_secs(20);
 
-/// Something that is asked for.
+/// An API request from the simulated user.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Names it.
+    /// Request number, echoed in the response.
     pub number: u64,
-    /// What to write; nothing: read the ledger.
+    /// The command to write, or `None` to read the counter.
     pub command: Option<Command>,
 }
 
-/// What comes back.
+/// A scheduler's response to the simulated user.
 #[derive(Debug, Clone)]
 pub enum Answer {
-    /// Ask another scheduler, or later.
+    /// The scheduler didn't accept the request; retry later or on another scheduler.
     NotTaken {
-        /// The request.
         request: u64,
     },
-    /// The write is done or refused; `None`: not known.
+    /// The outcome of a write.
     Written {
-        /// The request.
         request: u64,
-        /// What came of it.
+        /// The state machine's reply or refusal; `None` if the outcome is unknown.
         result: Option<Result<Reply, Refusal>>,
     },
-    /// What the ledger says.
+    /// The outcome of reading the counter.
     Read {
-        /// The request.
         request: u64,
-        /// The count; `None`: not known.
+        /// The counter's value; `None` if the scheduler couldn't confirm its leadership.
         value: Option<u64>,
     },
 }
 
-/// A user.
+/// The simulated API client.
 #[derive(Debug)]
 pub struct User {
     nodes: u64,
     number: u64,
-    /// The highest count that was acknowledged.
+    /// The highest counter value that was acknowledged.
     pub acknowledged: u64,
     writing: Option<(u64, u64)>,
-    /// Reads under way: what they must show at least.
+    /// The minimum value that each pending read must return, by request number.
     reading: BTreeMap<u64, u64>,
-    /// Whether the image was imported.
+    /// Whether the workloads' image has been imported.
     imported: bool,
     importing: u64,
     migrations: Vec<MigrationId>,
     checkpoints: Vec<CheckpointName>,
     version: u64,
-    /// Nodes whose machines are off: which of the user's deletions that was.
+    /// Powered-off nodes still to be deleted, each with a number that makes its deletion's request ID unique.
     missed: BTreeMap<u64, u64>,
-    /// Requests to delete them that weren't answered yet.
+    /// Unanswered node deletions: the node ID by request number.
     deleting: BTreeMap<u64, u64>,
-    /// Whether the user only wants what there is to come to rest.
+    /// Whether the user has stopped issuing random operations and only reapplies the desired state, so that
+    /// the cluster can converge.
     pub quiet: bool,
-    /// Whether the user orders nothing any more, and only writes and reads the ledger.
+    /// Whether the user has stopped changing workloads and nodes, and only writes and reads the counter.
     pub is_satisfied: bool,
 }
 
 impl User {
-    /// A user of a cluster with some nodes.
+    /// Creates a user for a cluster with `nodes` nodes.
     pub fn new(nodes: u64) -> User {
         User {
             nodes,
@@ -102,7 +100,7 @@ impl User {
         }
     }
 
-    /// Does the next thing.
+    /// Performs the user's next action and schedules the one after it.
     pub fn step(&mut self, fabric: &mut Fabric) {
         let wait_ms = fabric.dice.range(50..500);
         fabric.after(wait_ms, Event::User);
@@ -127,17 +125,18 @@ impl User {
         }
     }
 
-    /// A machine was switched off, for good as far as the user knows.
+    /// Marks a powered-off node for deletion. The user assumes that it won't come back.
     pub fn miss(&mut self, node: u64) {
         self.missed.insert(node, self.number);
     }
 
-    /// Whether the cluster has been told.
+    /// Whether the cluster has acknowledged the node's deletion, or none is pending.
     pub fn has_deleted(&self, node: u64) -> bool {
         !self.missed.contains_key(&node)
     }
 
-    /// Tells the cluster, until it answers. It takes that for one request: an echo must not delete a machine that is back.
+    /// Repeats each pending node deletion until it is acknowledged. Retries share a request ID, so a late
+    /// duplicate can't delete a node that has rejoined.
     fn delete(&mut self, fabric: &mut Fabric) {
         for (node, order) in self.missed.clone() {
             let op = Op::DeleteNode { node: name(node), force: true };
@@ -147,7 +146,8 @@ impl User {
         }
     }
 
-    /// Three tasks that restart elsewhere, one that waits, no policies, and open nodes.
+    /// Applies the baseline state: three `web` tasks that restart on node loss, one `db` task that waits, no
+    /// paused rollouts, and no cordoned nodes.
     fn want_everything(&mut self, fabric: &mut Fabric) {
         if self.quiet {
             for name in ["copy", JOB] {
@@ -209,7 +209,7 @@ impl User {
         }
     }
 
-    /// Takes one, or does something with one that was taken.
+    /// Returns a random checkpoint operation: create, delete or restore.
     fn checkpoint(&mut self, fabric: &mut Fabric) -> Op {
         let known = fabric.dice.pick(&self.checkpoints).filter(|_| fabric.dice.chance(600));
         let Some(name) = known else {
@@ -224,7 +224,7 @@ impl User {
         Op::RestoreCheckpoint { name, as_workload }
     }
 
-    /// Goes on with the ledger's present write, or begins the next.
+    /// Retries the pending counter increment if it has timed out, or starts the next one.
     fn write(&mut self, fabric: &mut Fabric) {
         let waits = self.writing.is_some_and(|(_, sent_ms)| fabric.now_ms - sent_ms < PATIENCE_MS);
         if waits {
@@ -240,7 +240,7 @@ impl User {
         self.writing = Some((number, fabric.now_ms));
     }
 
-    /// Asks once; whatever comes of it will do.
+    /// Sends an operation once, without retries. Any outcome is acceptable.
     fn order(&mut self, op: Op, fabric: &mut Fabric) {
         let request_id = Some(format!("order-{}", self.number));
         self.ask(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
@@ -254,10 +254,7 @@ impl User {
         self.number
     }
 
-    /// An answer has come.
-    ///
-    /// # Errors
-    /// It can't be true.
+    /// Handles a scheduler's response. Fails if a read misses an acknowledged write.
     pub fn hear(&mut self, answer: Answer, fabric: &mut Fabric) -> Result<(), Broken> {
         match answer {
             Answer::NotTaken { request } => self.forget(request, fabric),
@@ -277,7 +274,7 @@ impl User {
         Ok(())
     }
 
-    /// The present write is to be repeated soon.
+    /// Abandons a failed request. If it was the pending counter increment, the next step retries it.
     fn forget(&mut self, request: u64, fabric: &Fabric) {
         self.reading.remove(&request);
         if let Some((number, sent_ms)) = &mut self.writing
@@ -306,7 +303,7 @@ impl User {
     }
 }
 
-/// Moves a task, or several as a group.
+/// Returns a request to migrate one task, or several as a migration group, with random parameters.
 fn move_some(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
     let members = if fabric.dice.chance(350) { fabric.dice.range(2..4) } else { 1 };
     let first = fabric.dice.range(0..4);
@@ -314,7 +311,7 @@ fn move_some(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
         [None, Some(MigrationMode::PreCopy), Some(MigrationMode::StopCopy), Some(MigrationMode::PostCopy)];
     let overrides = MigrationOverrides {
         mode: fabric.dice.pick(&mode).flatten(),
-        // Less than a page takes, for some.
+        // Sometimes shorter than the time to send a single page.
         downtime_budget: Some(Duration::from_millis(fabric.dice.range(20..200))),
         timeout: Some(Duration::from_millis(fabric.dice.range(1_000..15_000))),
         on_timeout: fabric.dice.pick(&[OnTimeout::Cancel, OnTimeout::Force, OnTimeout::PostCopy]),
@@ -329,13 +326,13 @@ fn move_some(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
     }
 }
 
-/// One of the four tasks that are wanted.
+/// Returns one of the four baseline tasks: `web-0` to `web-2`, or `db-0`.
 fn some_task(number: u64) -> TaskId {
     let slot = u32::try_from(number % 4).unwrap_or(0);
     TaskId { workload: workload(if slot == 3 { "db" } else { "web" }), slot: slot % 3 }
 }
 
-/// What a state says of the ledger.
+/// Reads the user's counter from the replicated state.
 pub fn value_of(state: &State) -> u64 {
     let label = state.workload(&workload("ledger")).and_then(|ledger| ledger.labels.get("count").cloned());
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -348,7 +345,7 @@ fn workload(name: &str) -> WorkloadName {
 fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
     let mut spec = Box::new(spec(replicas, version, loss));
     if name == "db" {
-        // Its loss policy decides at random, so there often is a second copy.
+        // The node loss policy is random, so the volumes are often replicated.
         let copies = if loss == "restart" { 2 } else { 1 };
         let max_lag = (copies > 1).then(|| format!("{}s", MAX_LAG.as_secs()));
         let volume = |name| serde_json::json!({"name": name, "mountPath": format!("/{name}"), "replicas": copies, "replicationInterval": "5s", "maxLag": max_lag});
@@ -358,13 +355,14 @@ fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
     Op::ApplyWorkload { name: workload(name), labels: Labels::new(), spec, etag: None }
 }
 
-/// The workload whose containers end by themselves, and well.
+/// Name of the job workload, whose containers exit successfully on their own.
 pub const JOB: &str = "sums";
 
-/// Three tasks, of which two run at a time. Each run has another version.
+/// Returns the operation that applies the job: three completions, two in parallel. Each `version` starts a
+/// new run.
 fn job(version: u64) -> Op {
     let mut spec = spec(3, version, "restart");
-    // The others need the room for moves.
+    // Request no resources, so that other workloads have capacity to migrate.
     spec.template.containers[0].resources = Default::default();
     spec.kind = WorkloadKind::Job;
     spec.update = Default::default();
@@ -374,7 +372,7 @@ fn job(version: u64) -> Op {
     Op::ApplyWorkload { name: workload(JOB), labels: Labels::new(), spec, etag: None }
 }
 
-/// Who is to come back from a checkpoint has some.
+/// Builds a service spec. With the `restore` node loss policy, it also takes periodic checkpoints.
 fn spec(replicas: u32, version: u64, loss: &str) -> WorkloadSpec {
     let policy = (loss == "restore").then(|| serde_json::json!({"interval": "5s", "keep": 2}));
     let update = match version % 2 {

@@ -1,4 +1,4 @@
-//! Everything together.
+//! The simulated cluster and its main event loop.
 
 use crate::accidents::{self, AccidentCounts, Accidents};
 use crate::check::{Broken, Checker, restless};
@@ -15,71 +15,69 @@ use scheduler_core::plan::Config;
 use scheduler_core::{Level, State};
 use std::collections::BTreeMap;
 
-/// How long things break.
+/// Duration of the fault injection phase.
 const STORM_MS: u64 = 60_000;
-/// How long everything may take to come to rest afterwards.
+/// Time allowed for the cluster to converge after the faults stop.
 const REST_MS: u64 = 150_000;
 
-/// A cluster and what surrounds it.
+/// A simulated cluster with its network, user, faults and invariant checker.
 pub struct World {
     seed: u64,
-    /// Time, chance and the network.
+    /// Virtual time, the RNG and the network.
     pub fabric: Fabric,
-    /// By number.
+    /// Schedulers by ID.
     pub schedulers: BTreeMap<u64, Scheduler>,
-    /// By number.
+    /// Nodes by ID.
     pub nodes: BTreeMap<u64, Node>,
-    /// Who asks.
     pub user: User,
-    /// What breaks.
     pub climate: Climate,
-    /// What breaks when a migration comes so far.
+    /// Faults that wait for a migration to enter a given phase.
     pub ambushes: Vec<Ambush>,
-    /// Copies of the schedulers' disks, and what must survive their accidents.
+    /// Scheduler backups, and the containers that must survive operator errors.
     pub accidents: Accidents,
     check: Checker,
     events: u64,
 }
 
-/// What a run was like.
+/// Statistics of one simulation run, or the sum of several.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Figures {
-    /// Events that happened.
+    /// Number of events processed.
     pub events: u64,
-    /// Virtual milliseconds.
+    /// Virtual time elapsed, in milliseconds.
     pub ms: u64,
-    /// Writes that were acknowledged.
+    /// Acknowledged increments of the user's counter.
     pub writes: u64,
-    /// Migrations that were committed.
+    /// Number of committed migrations.
     pub committed: u64,
-    /// Migrations that were aborted.
+    /// Number of aborted migrations.
     pub aborted: u64,
-    /// Migrations that the balancer has started, and that were committed.
+    /// Committed migrations that the balancer started.
     pub balanced: u64,
-    /// Migrations of groups that were committed.
+    /// Committed migrations that were part of a migration group.
     pub grouped: u64,
-    /// Migrations that were committed after they were forced.
+    /// Committed migrations whose freeze was forced.
     pub forced: u64,
-    /// Migrations that were committed after rounds of copying.
+    /// Committed migrations that went through pre-copy.
     pub copied: u64,
-    /// How often memory was fetched by a task that ran at its target.
+    /// Post-copy page fetches by a task already running on its target node.
     pub fetched: u64,
-    /// How often a task went on from a checkpoint.
+    /// Number of restores from a checkpoint.
     pub restored: u64,
-    /// How often a task failed over to the replica of its volumes.
+    /// Number of failovers to a volume replica.
     pub failovers: u64,
-    /// How often idle volumes were moved to another node.
+    /// Number of times idle volumes were migrated to another node.
     pub volume_moves: u64,
-    /// How often a task was frozen at a bad moment, and set running again.
+    /// Number of freezes that hit a transient blocker and had to be undone.
     pub refrozen: u64,
-    /// What operators' accidents have led to.
+    /// How often operator errors triggered each safeguard.
     pub accidents: AccidentCounts,
-    /// What struck agents at which step of a move.
+    /// How often each fault action was injected at each migration failpoint.
     pub strikes: Strikes,
 }
 
 impl Figures {
-    /// Both together.
+    /// Adds the statistics of two runs.
     #[must_use]
     pub fn plus(self, other: Figures) -> Figures {
         Figures {
@@ -104,7 +102,7 @@ impl Figures {
 }
 
 impl World {
-    /// Draws a cluster.
+    /// Generates a random cluster and fault schedule from `seed`.
     pub fn new(seed: u64, trace: bool) -> World {
         let mut fabric = Fabric::new(seed, trace);
         let traps = Trap::of(seed);
@@ -124,7 +122,7 @@ impl World {
         let scheduler = |id, fabric: &mut Fabric| {
             let clock = clock(fabric);
             let mut scheduler = Scheduler::new(id, clock, timing, planning.clone());
-            // Some clusters begin with an older version, some with several.
+            // Some clusters start on the older version, and some with mixed versions.
             if fabric.dice.chance(500) {
                 scheduler.knows = Level::FIRST;
             }
@@ -151,7 +149,7 @@ impl World {
         }
     }
 
-    /// What the run was like so far.
+    /// Returns the run's statistics so far.
     pub fn figures(&self) -> Figures {
         Figures {
             events: self.events,
@@ -173,10 +171,8 @@ impl World {
         }
     }
 
-    /// Runs to the end: a storm, then rest. In every third run, accidents of the control plane follow.
-    ///
-    /// # Errors
-    /// A promise was broken.
+    /// Runs the fault injection phase, then waits for convergence. Every third seed continues with operator
+    /// errors on the control plane. Fails on the first invariant violation.
     pub fn run(&mut self) -> Result<(), Broken> {
         self.begin();
         self.run_until(2)?;
@@ -188,7 +184,7 @@ impl World {
         self.calm();
         self.come_to_rest()?;
         if self.seed.is_multiple_of(3) {
-            // An order that is still on its way would stop tasks on purpose.
+            // Let in-flight user requests finish first, because they could legitimately stop tasks.
             self.user.is_satisfied = true;
             self.run_until(self.fabric.now_ms + 1_000)?;
             self.come_to_rest()?;
@@ -211,7 +207,7 @@ impl World {
     }
 
     fn calm(&mut self) {
-        self.fabric.note(|| "the storm is over".into());
+        self.fabric.note(|| "fault injection stops".into());
         self.fabric.weather = Weather::default();
         self.fabric.mend();
         self.fabric.traps.disarm();
@@ -220,7 +216,7 @@ impl World {
         older.for_each(|scheduler| scheduler.upgrade(&mut self.fabric));
     }
 
-    /// Lets everything happen that is due before this time.
+    /// Processes events until virtual time reaches `end_ms`.
     pub(crate) fn run_until(&mut self, end_ms: u64) -> Result<(), Broken> {
         while self.fabric.now_ms < end_ms {
             self.step()?;
@@ -228,8 +224,8 @@ impl World {
         Ok(())
     }
 
-    /// All is well once everything is where it belongs, and one more write
-    /// was acknowledged.
+    /// Runs until the cluster has reached its desired state and acknowledged one more write. Fails after
+    /// `REST_MS`.
     fn come_to_rest(&mut self) -> Result<(), Broken> {
         let (end_ms, written) = (self.fabric.now_ms + REST_MS, self.user.acknowledged);
         loop {
@@ -239,14 +235,14 @@ impl World {
                 None if self.user.acknowledged > written => return Ok(()),
                 Some(what) if self.fabric.now_ms > end_ms => return Err(Broken::Restless { what }),
                 None if self.fabric.now_ms > end_ms => {
-                    return Err(Broken::Restless { what: "nothing can be written".into() });
+                    return Err(Broken::Restless { what: "no write was acknowledged".into() });
                 }
                 Some(_) | None => {}
             }
         }
     }
 
-    /// One event, and then every promise.
+    /// Processes one event, then checks all invariants.
     fn step(&mut self) -> Result<(), Broken> {
         let from_ms = self.fabric.now_ms;
         let Some(event) = self.fabric.advance() else { return Ok(()) };
@@ -257,7 +253,7 @@ impl World {
             spring(self, sprung);
         }
         if self.accidents.has_begun() {
-            // The other checks take the newest log for the truth.
+            // Skip the other checks: they trust the newest log, which operator errors may invalidate.
             return self.accidents.check(&self.nodes);
         }
         for start in self.fabric.take_starts() {
@@ -298,7 +294,7 @@ impl World {
         Ok(())
     }
 
-    /// Now and then a job's container has done what it was started for.
+    /// Occasionally makes a container of the job workload exit successfully.
     fn finish_work(&mut self) {
         for node in self.nodes.values_mut() {
             let works = |id: &&InstanceId| id.task.workload.as_str() == JOB;
@@ -309,12 +305,12 @@ impl World {
         }
     }
 
-    /// The state that most has been applied to.
+    /// Returns the state of the running scheduler that has applied the most log entries.
     pub fn latest(&self) -> Option<&State> {
         self.schedulers.values().filter_map(Scheduler::state).max_by_key(|state| state.applied())
     }
 
-    /// A machine that was deleted comes back after all, but not before that is done, or somebody has thought better of it.
+    /// Powers deleted nodes back on, but only after their deletion has finished or been reverted.
     fn switch_on(&mut self) {
         let Some(state) = self.latest() else { return };
         let done = |id: u64| !state.node(&name(id)).is_some_and(|node| node.deleting);
@@ -327,7 +323,7 @@ impl World {
         }
     }
 
-    /// The leader raises the level once all schedulers are there and know the next one.
+    /// Has the leader raise the cluster version once all schedulers are running and support the next one.
     fn raise_level(&mut self) {
         let knows = |s: &Scheduler| s.state().is_some_and(|state| state.level() < s.knows);
         if self.schedulers.values().all(knows) {
@@ -361,8 +357,8 @@ impl World {
     }
 }
 
-/// Mostly as few nodes as there can be, so that whatever happens concerns the same few; now and then more than a council
-/// has seats, or hundreds.
+/// Draws the number of nodes. Usually 2 to 4, so that faults hit the same few nodes; occasionally more than
+/// the number of witnesses, or hundreds.
 fn size(dice: &mut Dice) -> u64 {
     match dice.range(0..2_000) {
         0 => dice.range(100..301),
@@ -371,7 +367,8 @@ fn size(dice: &mut Dice) -> u64 {
     }
 }
 
-/// Leases and losses as close to each other as they may be, or less.
+/// Draws the lease duration and node loss timeout. About half of the runs use the smallest allowed margin
+/// between them.
 fn timing(dice: &mut Dice) -> Timing {
     let lease_ms = dice.range(3_000..7_000);
     let loss_ms = lease_ms + lease_ms / 4 + 1 + dice.range(0..2) * dice.range(0..3_000);

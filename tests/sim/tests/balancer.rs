@@ -1,4 +1,5 @@
-//! The balancer in a closed loop with modelled nodes: the cases in which other balancers never rest, and properties of any plan.
+//! Closed-loop tests of the load balancer with modeled nodes: cases in which other balancers oscillate, and
+//! properties of every plan.
 
 use dray_model::balancer::BalancerMode;
 use dray_model::placement::Counted;
@@ -9,7 +10,8 @@ use scheduler_core::balance::{Trigger, balance};
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// One day on nodes of four cores. The balancer must rest after three hours, and after at most so many migrations.
+/// Replays one day on four-core nodes. The balancer must settle within three hours, with a migration count in
+/// `expected`.
 #[track_caller]
 fn check(
     nodes: usize,
@@ -23,7 +25,7 @@ fn check(
     let steps: Vec<usize> = migrations.iter().map(|(step, _)| *step).collect();
     assert!(
         expected.contains(&steps.len()) && steps.iter().all(|step| *step < 36),
-        "migrations in the steps {steps:?}"
+        "unexpected migrations at steps {steps:?}"
     );
 }
 
@@ -33,7 +35,8 @@ fn in_turn(tasks: usize, nodes: usize) -> Vec<usize> {
 
 #[test]
 fn nothing_migrates_where_nothing_helps() {
-    // A task that fills any node; all nodes too full; idle and uneven; noise around the knee.
+    // Cases: a task that saturates any node; all nodes overloaded; idle but uneven; noise around the cost
+    // curve's knee.
     check(3, vec![0, 1, 2], |task, _| if task == 0 { 3.9 } else { 0.1 }, 0..=0);
     check(3, in_turn(16, 3), |_, _| 1.0, 0..=0);
     check(3, vec![0; 12], |_, _| 0.05, 0..=0);
@@ -63,7 +66,7 @@ fn a_node_that_reports_absurd_usage_causes_a_bounded_number_of_migrations() {
         (0..4).map(|node| Workload { starts: vec![node; 3], cores: 0.3, mib: 10, rule: 0 }).collect();
     let mut model = build(4, &workloads);
     let mut migrations = 0;
-    // For six hours, the first node claims everything and nothing in turn.
+    // For six hours, the first node alternates between reporting huge and near-zero usage.
     for step in 0..720 {
         let there: BTreeSet<TaskId> = model.state.usage(&dray_sim::load::node_name(0)).tasks.clone();
         let lie = if step / 4 % 2 == 0 { (1e9, u64::MAX) } else { (0.0, 1) };
@@ -90,7 +93,7 @@ fn a_task_does_not_follow_a_partner_that_is_still_pending() {
     let mut model = build(4, &workloads);
     for _ in 0..6 {
         step(&mut model, &workloads);
-        // It panics if the log refuses a part of the plan.
+        // Panics if the state machine rejects part of the plan.
         model.balance();
     }
 }
@@ -111,7 +114,8 @@ fn workloads(rules: u8) -> impl Strategy<Value = Vec<Workload>> {
     )
 }
 
-/// Nodes of four cores and 1 GiB. A task that its first node refuses is placed by the leader, or waits.
+/// Builds a cluster of nodes with four cores and 1 GiB. A task that its initial node rejects is placed by the
+/// planner or stays pending.
 fn build(nodes: usize, workloads: &[Workload]) -> Model {
     let mut model = Model::default();
     (0..nodes).for_each(|_| model.add_node(4_000, 1 << 30, Counted::new()));
@@ -143,7 +147,7 @@ fn step(model: &mut Model, workloads: &[Workload]) {
     });
 }
 
-/// Whether a task's node breaks a hard rule about labels or anti-affinity.
+/// Whether running `task` on `node` violates a required node affinity or anti-affinity rule.
 fn breaks_a_rule(model: &Model, workloads: &[Workload], task: &TaskId, node: &NodeName) -> bool {
     let (own, rule) = (index_of(task.workload.as_str()), |index: usize| workloads[index].rule);
     let others = model
@@ -166,11 +170,11 @@ proptest! {
             let measured = model.loads();
             let mut loads = measured.nodes.clone();
             for planned in balance(&model.state, &measured, model.now_ms, Trigger::Automatic).migrations {
-                let source = model.state.task(&planned.task).and_then(|task| task.node.clone()).expect("it runs");
-                let (demand, from, to) = (&measured.task(&planned.task).expect("it is measured").demand, loads[&source], loads[&planned.target]);
+                let source = model.state.task(&planned.task).and_then(|task| task.node.clone()).expect("the task is placed on a node");
+                let (demand, from, to) = (&measured.task(&planned.task).expect("the task has usage metrics").demand, loads[&source], loads[&planned.target]);
                 let (left, joined) = (from.without(demand), to.with(demand));
                 let is_for_load = ["CPU:", "memory:"].iter().any(|why| planned.reason.starts_with(why));
-                // The plan also counts the capacity that it keeps for pending tasks, which these loads lack.
+                // The plan also counts capacity reserved for pending tasks, which these loads don't include.
                 let is_for_load = is_for_load && model.state.waiting().next().is_none();
                 prop_assert!(!is_for_load || left.cost() + joined.cost() < from.cost() + to.cost(), "{planned:?}");
                 prop_assert!(joined.memory_share() <= 0.951, "{planned:?} overfills memory");
@@ -190,7 +194,7 @@ proptest! {
             for migration in model.balance() {
                 prop_assert!(nth < 192, "still migrating after 16 hours: {}: {}", migration.task, migration.reason);
                 prop_assert!(!breaks_a_rule(&model, &workloads, &migration.task, &migration.target), "{migration:?}");
-                let target = model.state.node(&migration.target).expect("it exists");
+                let target = model.state.node(&migration.target).expect("the target node exists");
                 prop_assert!(model.state.used(&target.name).fits(target.about.room()));
             }
             model.settle();

@@ -1,17 +1,18 @@
-//! Seeds: 200 by default, `DRAY_SEEDS=10000` for more; and all that ever failed.
+//! Runs the simulation for 220 seeds (or `DRAY_SEEDS`, such as 10000), and for every seed that has ever
+//! failed.
 
 use dray_sim::points::{Strike, Trap};
 use dray_sim::{Figures, Sweep, run, sweep};
 use std::ops::Range;
 
 const DEFAULT_SEEDS: u64 = 220;
-/// At most so many times as many, until all has happened that must.
+/// Maximum number of seed batches to run until the required failpoints are covered.
 const MORE: u64 = 3;
 
-/// Seeds that failed once, each with what was wrong. One per line.
+/// Seeds that failed in the past, one per line, each with a description of the bug.
 const REGRESSIONS: &str = include_str!("../regressions");
 
-/// Nothing breaks in any of them, and what is to be seen in so many is there.
+/// No seed violates an invariant, and the seeds together reach the expected coverage.
 #[test]
 fn seeds() {
     let seeds = std::env::var("DRAY_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
@@ -20,7 +21,7 @@ fn seeds() {
         return;
     }
     eventful(&total);
-    // Which moves come where is left to chance: now and then a few more seeds are needed.
+    // Which failpoints the migrations reach is random, so more seeds are sometimes needed.
     for block in 1..MORE {
         if unstruck(&total).is_none() {
             break;
@@ -32,11 +33,12 @@ fn seeds() {
 
 fn unbroken(seeds: Range<u64>) -> Figures {
     let Sweep { total, failures } = sweep(seeds.clone(), false, |failure| println!("{failure}"));
-    assert!(failures.is_empty(), "{} of {seeds:?} seeds are broken", failures.len());
+    assert!(failures.is_empty(), "{} of the seeds {seeds:?} violated an invariant", failures.len());
     total
 }
 
-/// A storm in which nothing moves would prove nothing.
+/// Asserts that the runs exercised enough migrations, restores and failovers. Passing without them would
+/// prove nothing.
 fn eventful(total: &Figures) {
     assert!(total.committed > 100 && total.aborted > 300 && total.writes > 6_000, "{total:?}");
     assert!(total.copied > 100 && total.grouped > 5 && total.fetched > 20 && total.refrozen > 8, "{total:?}");
@@ -46,7 +48,7 @@ fn eventful(total: &Figures) {
     assert!(total.failovers > 0 && total.volume_moves > 0, "{total:?}");
 }
 
-/// A step of a move that never failed, or at which no agent was killed.
+/// Returns an uncovered injection: a failpoint at which the step never failed, or no agent was killed.
 fn unstruck(total: &Figures) -> Option<Trap> {
     let missing = total.strikes.missing();
     missing.into_iter().find(|trap| matches!(trap.strike, Strike::Fail | Strike::Kill))
@@ -63,7 +65,7 @@ fn seeds_that_failed_once() {
     }
 }
 
-/// The same seed is the same run, to the last event.
+/// The same seed produces the same run, down to the last event.
 #[test]
 fn a_run_follows_from_its_seed() {
     let figures = || run(7, false).map(|figures| (figures.events, figures.ms, figures.writes));

@@ -1,4 +1,5 @@
-//! Machines that are a Dray cluster: installed by `deploy/install.sh`, configured as `docs/install.md` says.
+//! A Dray cluster of VMs, installed with `deploy/install.sh` and configured as described in
+//! `docs/install.md`.
 
 use crate::guest::Guest;
 use crate::machine::{Kernel, Machine, Place, Size};
@@ -12,28 +13,26 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// For whatever takes seconds on a machine that isn't emulated.
+/// Timeout for operations that take seconds on real hardware.
 pub const PATIENT: Duration = Duration::from_secs(600);
-/// For whatever takes no time there.
+/// Timeout for operations that are instant on real hardware.
 pub const SOON: Duration = Duration::from_secs(150);
 
-/// Everything is many times slower here, and the processors are shared: nobody is to be given up for that.
+/// Relaxed scheduler timing. Emulated VMs on shared CPUs are many times slower, and must not be declared lost
+/// because of that.
 const TIMING: &str = "[timing]\ntick_ms = 250\nheartbeat_ms = 2000\nlease_ms = 24000\nloss_ms = 32000\n";
 
-/// The machines, and the clusters' certificates.
+/// The cluster's VMs and its certificate authority.
 #[derive(Debug)]
 pub struct Cluster {
-    /// In the order of their numbers.
+    /// The VMs, ordered by number.
     pub machines: Vec<Machine>,
     clusterctl: std::path::PathBuf,
     authority: std::path::PathBuf,
 }
 
 impl Cluster {
-    /// Boots the machines. Nothing is installed yet.
-    ///
-    /// # Errors
-    /// When one doesn't boot.
+    /// Boots the VMs, without installing Dray.
     pub fn boot(place: &Place, clusterctl: &Path, size: Size) -> Result<Cluster> {
         let machines: Vec<Machine> =
             (1..=size.machines).map(|number| Machine::new(number, size, place)).collect::<Result<_>>()?;
@@ -45,27 +44,18 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The machine of this number.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Returns the VM with this number, counting from 1.
     pub fn machine(&mut self, number: usize) -> Result<&mut Machine> {
-        self.machines.get_mut(number - 1).ok_or_else(|| anyhow!("there is no machine {number}"))
+        self.machines.get_mut(number - 1).ok_or_else(|| anyhow!("machine {number} not found"))
     }
 
-    /// The way into the machine of this number.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Returns a handle for running commands in the VM with this number.
     pub fn guest(&self, number: usize) -> Result<Guest> {
         let machine = self.machines.get(number - 1);
-        Ok(machine.with_context(|| format!("there is no machine {number}"))?.guest())
+        Ok(machine.with_context(|| format!("machine {number} not found"))?.guest())
     }
 
-    /// Switches on what a step that failed has left off.
-    ///
-    /// # Errors
-    /// When it doesn't boot, or the cluster doesn't become whole.
+    /// Powers on any VMs that a failed step left off, and waits until all nodes are ready.
     pub fn ensure_on(&mut self) -> Result<()> {
         for machine in self.machines.iter_mut().filter(|machine| !machine.is_on()) {
             machine.switch_on(machine.kernel())?;
@@ -74,30 +64,24 @@ impl Cluster {
         self.await_nodes(self.machines.len())
     }
 
-    /// What all machines together have used of this machine's processors.
+    /// Returns the host CPU time that all VMs have used.
     #[must_use]
     pub fn processor_time(&self) -> Duration {
         self.machines.iter().map(Machine::processor_time).sum()
     }
 
-    /// Gives the machines their names and addresses, and what is to be installed.
-    ///
-    /// # Errors
-    /// With what a machine said, when that fails.
+    /// Sets each VM's hostname and address, and mounts the payload disk.
     pub fn prepare_all(&self) -> Result<()> {
         self.machines.iter().try_for_each(prepare)
     }
 
-    /// Installs Dray on all machines at once.
-    ///
-    /// # Errors
-    /// With what the installation said, when it fails.
+    /// Installs Dray on all VMs in parallel, and bootstraps the cluster.
     pub fn install(&self) -> Result<()> {
         self.on_this_machine(&["init"])?;
         std::thread::scope(|scope| {
             let installing: Vec<_> =
                 self.machines.iter().map(|machine| scope.spawn(|| self.install_on(machine))).collect();
-            installing.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("panicked"))?)
+            installing.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("install thread panicked"))?)
         })?;
         // The last scheduler may still be starting.
         self.machines[0]
@@ -126,7 +110,7 @@ impl Cluster {
         let adapt = |file: &str, change: &str| {
             format!("sed -E '{change}' {MOUNT}/deploy/config/{file} >/etc/dray/{file}")
         };
-        // The examples' addresses end in the scheduler's number, and in 10 + the node's.
+        // In the example configs, addresses end in the scheduler's number, or in 10 plus the node's number.
         let scheduler = format!(
             "s/^id = 1/id = {number}/; s/^(listen = ).*/\\1\"{address}:7000\"/; s/192\\.0\\.2\\./10.99.0./"
         );
@@ -135,14 +119,14 @@ impl Cluster {
         guest.run(&adapt("scheduler.toml", &scheduler), SOON)?;
         guest.run(&format!("cat >>/etc/dray/scheduler.toml <<'END'\n{TIMING}END"), SOON)?;
         guest.run(&adapt("node-agent.toml", &agent), SOON)?;
-        // The only thing here that an administrator wouldn't do: the agents can be held up at a known place.
+        // The only deviation from a production install: enable failpoints in the agents.
         let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={}\n", SWITCHES);
         guest.put("/etc/systemd/system/dray-node-agent.service.d/failpoints.conf", switches.as_bytes())?;
         guest.run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin"), PATIENT)?;
         Ok(())
     }
 
-    /// Runs `clusterctl cluster ...` outside, as an administrator would.
+    /// Runs `clusterctl cluster ...` on the host, as an administrator would.
     fn on_this_machine(&self, arguments: &[&str]) -> Result<()> {
         let output = Command::new(&self.clusterctl)
             .arg("cluster")
@@ -150,89 +134,68 @@ impl Cluster {
             .arg("--dir")
             .arg(&self.authority)
             .output()
-            .context("run clusterctl")?;
+            .context("failed to run clusterctl")?;
         ensure!(output.status.success(), "clusterctl: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 
-    /// Runs `clusterctl` on the first machine that is on.
-    ///
-    /// # Errors
-    /// With what it said, when it fails.
+    /// Runs `clusterctl` in the first powered-on VM, and returns its output.
     pub fn ctl(&self, arguments: &str) -> Result<String> {
-        let machine = self.machines.iter().find(|machine| machine.is_on()).context("no machine is on")?;
+        let machine = self.machines.iter().find(|machine| machine.is_on()).context("all machines are powered off")?;
         machine.guest().run(&format!("clusterctl {arguments}"), PATIENT)
     }
 
     fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>> {
         let text = self.ctl(&format!("get {kind} -o json"))?;
         let list: List<T> =
-            serde_json::from_str(&text).with_context(|| format!("clusterctl says {text:?}"))?;
+            serde_json::from_str(&text).with_context(|| format!("failed to parse clusterctl output {text:?}"))?;
         Ok(list.items)
     }
 
-    /// All tasks.
-    ///
-    /// # Errors
-    /// When the cluster can't be asked.
+    /// Lists all tasks.
     pub fn tasks(&self) -> Result<Vec<Task>> {
         self.list("tasks")
     }
 
-    /// All migrations, the oldest first.
-    ///
-    /// # Errors
-    /// When the cluster can't be asked.
+    /// Lists all migrations, oldest first.
     pub fn migrations(&self) -> Result<Vec<Migration>> {
         self.list("migrations")
     }
 
-    /// The task of this name.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Gets a task by name.
     pub fn task(&self, name: &str) -> Result<Task> {
         let found = self.tasks()?.into_iter().find(|task| task.name == name);
-        found.with_context(|| format!("there is no task {name}"))
+        found.with_context(|| format!("task {name} not found"))
     }
 
-    /// Waits until so many nodes are ready.
-    ///
-    /// # Errors
-    /// When they aren't after a while.
+    /// Waits until `count` nodes are ready.
     pub fn await_nodes(&self, count: usize) -> Result<()> {
         wait::settled(&format!("{count} nodes to be ready"), PATIENT, || {
             let nodes: Vec<Node> = self.list("nodes")?;
             let ready = nodes.iter().filter(|node| node.liveness == "ready").count();
-            ensure!(ready == count, "{ready} are ready");
+            ensure!(ready == count, "{ready} nodes are ready");
             Ok(())
         })
     }
 
-    /// Waits until a task runs, on a given node or on any.
-    ///
-    /// # Errors
-    /// When it doesn't after a while.
+    /// Waits until a task is running on `node`, or on any node if `node` is `None`.
     pub fn await_running(&self, task: &str, node: Option<&str>) -> Result<Task> {
         wait::until(&format!("{task} to run on {}", node.unwrap_or("any node")), PATIENT, || {
             let task = self.task(task)?;
             if task.phase == "running" && node.is_none_or(|node| node == task.node) {
                 return Ok(Some(task));
             }
-            bail!("it is {} on {} {}", task.phase, task.node, task.message)
+            bail!("task is {} on {} {}", task.phase, task.node, task.message)
         })
     }
 
-    /// Moves a task and waits for the end; an abort is an error.
-    ///
-    /// # Errors
-    /// With the reason, when it isn't moved.
+    /// Migrates a task and waits for completion. Fails if the migration aborts.
     pub fn migrate(&self, task: &str, target: &str) -> Result<Migration> {
         self.ctl(&format!("migrate {task} --to {target} --wait --timeout 4m"))?;
-        self.migrations()?.pop().context("no migration is known")
+        self.migrations()?.pop().context("no migration found")
     }
 
-    /// What the machines' daemons said last, for a failure's story.
+    /// Returns the daemons' latest journal entries from every powered-on VM, for debugging a failure.
     #[must_use]
     pub fn journals(&self) -> String {
         let on = self.machines.iter().filter(|machine| machine.is_on());
@@ -245,10 +208,10 @@ impl Cluster {
     }
 }
 
-/// Makes a booted image this machine: its name and address, and the payload.
+/// Configures a freshly booted VM: sets its clock, hostname and address, and mounts the payload disk.
 fn prepare(machine: &Machine) -> Result<()> {
     let Machine { name, address, .. } = machine;
-    // Its clock may be minutes behind, and certificates begin now.
+    // The VM's clock may be minutes behind, which would make new certificates not yet valid.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let script = format!(
         "set -e\n\
@@ -265,5 +228,5 @@ fn prepare(machine: &Machine) -> Result<()> {
     machine.guest().run(&script, PATIENT).map(drop)
 }
 
-/// Where each agent looks for the places at which it shall stop. Gone with the power.
+/// Directory of the agents' failpoint files. It doesn't survive a power failure.
 pub(crate) const SWITCHES: &str = "/run/failpoints";

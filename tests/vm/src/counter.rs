@@ -1,4 +1,4 @@
-//! A client of the cluster inside a machine: counts on Redis over one connection until it is told to stop.
+//! Runs the Redis counter client inside a VM, over one connection, until it is told to stop.
 
 use crate::guest::Guest;
 use crate::payload::MOUNT;
@@ -8,24 +8,21 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// It ends by itself after this.
+/// Time after which the client stops by itself.
 const LIMIT: Duration = Duration::from_secs(1800);
 const STOP: &str = "/run/counter.stop";
 const TALLY: &str = "/run/counter.json";
-/// There when it has had its first reply.
+/// File that the client creates after its first reply.
 const BEGAN: &str = "/run/counter.began";
 
-/// A client at work in a machine.
+/// A counter client running in a VM.
 #[derive(Debug)]
 pub struct Counter {
     guest: Guest,
 }
 
 impl Counter {
-    /// Starts it; returns when it has had a reply.
-    ///
-    /// # Errors
-    /// When it gets none.
+    /// Starts the client and waits for its first reply.
     pub fn start(guest: Guest, address: SocketAddr) -> Result<Counter> {
         let script = format!(
             "rm -f {STOP} {TALLY} {BEGAN}\n\
@@ -33,37 +30,33 @@ impl Counter {
              {MOUNT}/bin/dray-vm count {address} --stop {STOP} --tally {TALLY}\n\
              until [ -e {BEGAN} ]; do systemctl is-active -q counter || exit 1; sleep 0.2; done"
         );
-        guest.run(&script, Duration::from_secs(120)).context("start the client")?;
+        guest.run(&script, Duration::from_secs(120)).context("failed to start the counter client")?;
         Ok(Counter { guest })
     }
 
-    /// Stops it.
-    ///
-    /// # Errors
-    /// When a reply was wrong, late or missing: the connection must have lived all the time.
+    /// Stops the client and returns its statistics. Fails if any reply was wrong, late or missing, or if the
+    /// connection broke.
     pub fn stop(self) -> Result<Tally> {
         let script =
             format!("touch {STOP}; while systemctl is-active -q counter; do sleep 0.2; done; cat {TALLY}");
-        let text = self.guest.run(&script, Duration::from_secs(120)).context("stop the client")?;
+        let text = self.guest.run(&script, Duration::from_secs(120)).context("failed to stop the counter client")?;
         let tally: Tally =
-            serde_json::from_str(&text).with_context(|| format!("the client says {text:?}"))?;
-        ensure!(tally.errors.is_empty(), "the client saw: {}", tally.errors.join("; "));
+            serde_json::from_str(&text).with_context(|| format!("failed to parse the counter client's output {text:?}"))?;
+        ensure!(tally.errors.is_empty(), "counter client saw errors: {}", tally.errors.join("; "));
         Ok(tally)
     }
 }
 
-/// What runs in the machine: counts until the file `stop` is there, and leaves the result in `tally`.
-///
-/// # Errors
-/// When there is no first reply, or the result can't be written.
+/// The in-VM side of the client: increments the counter until the file `stop` exists, then writes its
+/// statistics to the file `tally`.
 pub fn count(address: SocketAddr, stop: &Path, tally: &Path) -> Result<()> {
     let job = Job { netns: None, address, key: "counter".into(), limit: LIMIT };
     let counting = Counting::start(job)?;
-    std::fs::write(tally.with_extension("began"), "").context("say that it began")?;
+    std::fs::write(tally.with_extension("began"), "").context("failed to create the start marker file")?;
     while !counting.ended() && !stop.exists() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let fresh = tally.with_extension("new");
-    std::fs::write(&fresh, serde_json::to_vec(&counting.stop())?).context("write the tally")?;
-    std::fs::rename(&fresh, tally).context("write the tally")
+    std::fs::write(&fresh, serde_json::to_vec(&counting.stop())?).context("failed to write the client statistics")?;
+    std::fs::rename(&fresh, tally).context("failed to rename the client statistics file")
 }

@@ -1,4 +1,5 @@
-//! Commands inside a machine, through QEMU's guest agent: JSON lines over a Unix socket, no network.
+//! Runs commands inside a VM through the QEMU guest agent, using JSON lines over a Unix socket instead of the
+//! network.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::Engine as _;
@@ -10,73 +11,62 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// How many there have been.
+/// The next unique ID for `guest-sync`.
 static CONVERSATIONS: AtomicU32 = AtomicU32::new(1);
 
-/// Between two looks at a running command.
+/// Interval at which a running command's status is polled.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long the guest agent may take for one answer: it is emulated, and may be starting.
+/// Timeout for one guest agent response. The VM is emulated and may still be booting.
 const ANSWER: Duration = Duration::from_secs(60);
 
-/// The way into one machine.
+/// A handle for running commands in one VM.
 #[derive(Debug, Clone)]
 pub struct Guest {
     name: String,
     socket: PathBuf,
 }
 
-/// What a command said.
+/// The result of a command run in a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// Whether its exit status was zero.
+    /// Whether the command exited with status zero.
     pub succeeded: bool,
-    /// Its output, then its errors.
+    /// The command's combined stdout and stderr.
     pub text: String,
 }
 
 impl Guest {
-    /// The machine of this name, whose guest agent listens there.
+    /// Creates a handle for the VM `name`, whose guest agent listens on `socket`.
     #[must_use]
     pub fn new(name: &str, socket: &Path) -> Guest {
         Guest { name: name.to_owned(), socket: socket.to_owned() }
     }
 
-    /// Waits until commands can be run.
-    ///
-    /// # Errors
-    /// When the machine isn't ready after `limit`.
+    /// Waits up to `limit` until the guest agent responds.
     pub fn await_ready(&self, limit: Duration) -> Result<()> {
         dray_e2e::wait::until(&format!("{} to come up", self.name), limit, || {
             Session::open(&self.socket)?.call("guest-ping", &json!({})).map(|_| Some(()))
         })
     }
 
-    /// Runs a shell script and gives its output.
-    ///
-    /// # Errors
-    /// When it fails, with all it said, or doesn't end within `limit`.
+    /// Runs a shell script and returns its output. Fails if the script fails or runs longer than `limit`.
     pub fn run(&self, script: &str, limit: Duration) -> Result<String> {
         let answer = self.try_run(script, limit)?;
         ensure!(answer.succeeded, "{}: `{script}` failed:\n{}", self.name, answer.text);
         Ok(answer.text)
     }
 
-    /// Runs a shell script, whatever becomes of it.
-    ///
-    /// # Errors
-    /// When it doesn't end within `limit` or the machine doesn't answer.
+    /// Runs a shell script and returns its output whatever the exit status. Fails if it runs longer than
+    /// `limit` or the VM doesn't respond.
     pub fn try_run(&self, script: &str, limit: Duration) -> Result<Answer> {
         self.execute(script, &[], limit).with_context(|| format!("{}: `{script}`", self.name))
     }
 
-    /// Puts a file there, readable by root alone.
-    ///
-    /// # Errors
-    /// When it can't be written.
+    /// Writes a file in the VM that only root can read.
     pub fn put(&self, path: &str, content: &[u8]) -> Result<()> {
         let script = format!("umask 077 && mkdir -p \"$(dirname {path})\" && cat >{path}");
         let answer = self.execute(&script, content, Duration::from_secs(60))?;
-        ensure!(answer.succeeded, "{}: write {path}: {}", self.name, answer.text);
+        ensure!(answer.succeeded, "{}: failed to write {path}: {}", self.name, answer.text);
         Ok(())
     }
 
@@ -99,27 +89,27 @@ impl Guest {
                 return Ok(Answer { succeeded: status["exitcode"] == 0, text });
             }
             if Instant::now() > deadline {
-                bail!("did not end within {} s", limit.as_secs());
+                bail!("command timed out after {} s", limit.as_secs());
             }
             std::thread::sleep(PAUSE);
         }
     }
 }
 
-/// One conversation with the guest agent; it has no more than one at a time.
+/// A connection to the guest agent, which serves only one at a time.
 struct Session {
     stream: UnixStream,
     lines: BufReader<UnixStream>,
 }
 
 impl Session {
-    /// Connects, and skips what an earlier conversation that broke off may have left.
+    /// Connects, and discards any stale responses from an interrupted session.
     fn open(socket: &Path) -> Result<Session> {
-        let stream = UnixStream::connect(socket).context("connect to the guest agent")?;
+        let stream = UnixStream::connect(socket).context("failed to connect to the guest agent")?;
         stream.set_read_timeout(Some(ANSWER))?;
         let lines = BufReader::new(stream.try_clone()?);
         let mut session = Session { stream, lines };
-        // A number that no earlier conversation used: its answer may still be on the way.
+        // Use a fresh ID, because an earlier session's response may still arrive.
         let id = CONVERSATIONS.fetch_add(1, Ordering::Relaxed);
         session.send("guest-sync", &json!({ "id": id }))?;
         while session.receive()?["return"] != id {}
@@ -137,13 +127,13 @@ impl Session {
 
     fn send(&mut self, command: &str, arguments: &Value) -> Result<()> {
         let line = json!({ "execute": command, "arguments": arguments });
-        writeln!(self.stream, "{line}").context("ask the guest agent")
+        writeln!(self.stream, "{line}").context("failed to send a request to the guest agent")
     }
 
     fn receive(&mut self) -> Result<Value> {
         let mut line = String::new();
-        let length = self.lines.read_line(&mut line).context("wait for the guest agent")?;
+        let length = self.lines.read_line(&mut line).context("failed to read a response from the guest agent")?;
         ensure!(length > 0, "the guest agent's socket was closed");
-        serde_json::from_str(&line).with_context(|| format!("the guest agent says {line:?}"))
+        serde_json::from_str(&line).with_context(|| format!("invalid response from the guest agent: {line:?}"))
     }
 }

@@ -1,10 +1,14 @@
-//! Dray on whole machines: in QEMU, without KVM, with Debian's own kernel (soft-dirty, nothing but
-//! cgroup v2) and systemd, joined by a wire that this process switches.
+//! Tests Dray on full virtual machines: QEMU without KVM, Debian's stock kernel (soft-dirty bits, cgroup v2
+//! only) and systemd, connected by an Ethernet switch in this process.
 //!
-//! [`payload`] makes the disk that is installed from, [`machine`] boots and cuts the power, [`guest`] runs commands
-//! inside, [`cluster`] is what `docs/install.md` makes of three machines. [`kernel`] is what must be true on one machine
-//! alone, [`steps`] on three: they are upgraded (`upgrade`), [`power`] is taken away, [`crossing`] is to another kernel.
-//! The images themselves are made by `image/build.sh`.
+//! - [`payload`] builds the installation disk, [`machine`] boots and powers off VMs, and [`guest`] runs
+//!   commands in them.
+//! - [`cluster`] installs Dray on three VMs as described in `docs/install.md`.
+//! - [`kernel`] holds the single-VM tests.
+//! - [`steps`] holds the three-VM tests, including rolling upgrades (`upgrade`), power failures ([`power`])
+//!   and migration between kernel versions ([`crossing`]).
+//!
+//! `image/build.sh` builds the VM images.
 
 pub mod cluster;
 pub mod counter;

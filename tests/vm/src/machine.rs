@@ -1,5 +1,5 @@
-//! A machine in QEMU: emulated without KVM, booted from a disk of its own over the common image, with one network
-//! card on the test's wire. It ends with this process at the latest.
+//! A QEMU VM, emulated without KVM. It boots from its own overlay on the shared base image, has one NIC on
+//! the test switch, and never outlives this process.
 
 use crate::guest::Guest;
 use crate::wire::Socket;
@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// How long a boot may take. Alone it takes 40 s; three at once, on processors that are busy otherwise, ten minutes.
+/// Boot timeout. One VM boots in 40 s, but three at once on a busy host can take ten minutes.
 pub const BOOT: Duration = Duration::from_secs(900);
 
-/// A machine's clock counts its instructions (2^1 ns each), and follows ours only while it has nothing to do. So it is a
-/// slow machine, but not one whose processor is taken away for seconds: no timer of it runs out for that.
+/// QEMU's `-icount` setting: the VM's clock counts instructions (2^1 ns each) and follows host time only
+/// while idle. The VM is slow, but its timers don't expire just because the host deschedules it for seconds.
 const CLOCK: &str = "shift=1,sleep=on";
 
-/// Which of the image's kernels.
+/// A kernel that the VM image can boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
-    /// Debian 12's own.
+    /// Debian 12's stock kernel.
     Stable,
-    /// A later one, from Debian's backports.
+    /// A newer kernel from Debian backports.
     Backports,
 }
 
@@ -32,49 +32,43 @@ impl Kernel {
         }
     }
 
-    /// Its version, as `uname -r` says it.
-    ///
-    /// # Errors
-    /// When the images aren't built.
+    /// Returns the kernel release as `uname -r` prints it. Fails if the VM images aren't built.
     pub fn version(self, images: &Path) -> Result<String> {
         let file = images.join(self.dir()).join("version");
-        let text = std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
+        let text = std::fs::read_to_string(&file).with_context(|| format!("failed to read {}", file.display()))?;
         Ok(text.trim().to_owned())
     }
 }
 
-/// Where everything of the machines is.
+/// Host paths of the VMs' images and runtime files.
 #[derive(Debug, Clone)]
 pub struct Place {
-    /// What `tests/vm/image/build.sh` made.
+    /// Output directory of `tests/vm/image/build.sh`.
     pub images: PathBuf,
-    /// The disk with what is to be installed, read-only.
+    /// The read-only disk image with the files to install.
     pub payload: PathBuf,
-    /// Disks, sockets and consoles of this run.
+    /// Directory for this run's disks, sockets and console logs.
     pub run: PathBuf,
 }
 
-/// One machine, on or off.
+/// One VM, powered on or off.
 #[derive(Debug)]
 pub struct Machine {
-    /// Its host name.
+    /// The VM's hostname.
     pub name: String,
-    /// Its address on the wire.
+    /// The VM's IP address on the test network.
     pub address: String,
     number: u8,
     size: Size,
     place: Place,
     kernel: Kernel,
     qemu: Option<Child>,
-    /// What QEMUs that are no more have used.
+    /// CPU time used by this VM's earlier QEMU processes.
     used: Duration,
 }
 
 impl Machine {
-    /// The machine of this number (1 to 9), with an empty disk; off.
-    ///
-    /// # Errors
-    /// When its disk can't be made.
+    /// Creates a powered-off VM with a fresh disk. `number` must be between 1 and 9.
     pub fn new(number: u8, size: Size, place: &Place) -> Result<Machine> {
         let (name, address) = (format!("machine-{number}"), format!("10.99.0.{number}"));
         let machine = Machine {
@@ -92,76 +86,72 @@ impl Machine {
             .arg(place.images.join("base.img"))
             .arg(machine.file("disk"))
             .status()
-            .context("run qemu-img")?;
-        ensure!(made.success(), "qemu-img made no disk for {}", machine.name);
+            .context("failed to run qemu-img")?;
+        ensure!(made.success(), "qemu-img failed to create the disk for {}", machine.name);
         Ok(machine)
     }
 
-    /// Where its network card is plugged in.
+    /// Returns the sockets that connect the VM's NIC to the switch.
     #[must_use]
     pub fn socket(&self) -> Socket {
         Socket::of(&self.place.run, &self.name)
     }
 
-    /// The way in.
+    /// Returns a handle for running commands in the VM.
     #[must_use]
     pub fn guest(&self) -> Guest {
         Guest::new(&self.name, &self.file("agent"))
     }
 
-    /// Switches it on.
-    ///
-    /// # Errors
-    /// When QEMU can't be started.
+    /// Starts QEMU with `kernel`, first powering the VM off if it is running.
     pub fn switch_on(&mut self, kernel: Kernel) -> Result<()> {
         self.cut_power();
         self.kernel = kernel;
         for left in [self.file("agent"), self.socket().machine] {
-            // Of an earlier QEMU, which was killed.
+            // Remove stale sockets of a killed QEMU process.
             let _absent = std::fs::remove_file(left);
         }
         let console = std::fs::File::options().create(true).append(true).open(self.file("console"))?;
-        // Ends with this program, however that ends: the signal goes with the thread that starts it, the main one.
+        // QEMU must die with this process. The parent-death signal is tied to the spawning thread, which is
+        // the main thread.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(self.place.images.join("qemu"));
         command.args(self.arguments(kernel));
         command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console);
-        self.qemu = Some(command.spawn().context("start QEMU")?);
+        self.qemu = Some(command.spawn().context("failed to start QEMU")?);
         Ok(())
     }
 
-    /// Waits until it has booted.
-    ///
-    /// # Errors
-    /// With the end of its console, when it doesn't.
+    /// Waits until the VM has booted. On timeout, the error includes the last console lines.
     pub fn await_boot(&self) -> Result<()> {
         let ready = self.guest().await_ready(BOOT);
-        ready.with_context(|| format!("the console of {} ends with:\n{}", self.name, self.console_end()))
+        ready.with_context(|| format!("{} failed to boot; last console lines:\n{}", self.name, self.console_end()))
     }
 
-    /// Whether it has power.
+    /// Returns whether the VM is powered on.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.qemu.is_some()
     }
 
-    /// How much of this machine's processors it has used so far: unlike time, the same whatever else runs here.
+    /// Returns the host CPU time that the VM has used. Unlike wall time, it doesn't depend on other load on
+    /// the host.
     #[must_use]
     pub fn processor_time(&self) -> Duration {
         self.used + self.qemu.as_ref().and_then(|qemu| used_by(qemu.id())).unwrap_or_default()
     }
 
-    /// What it was switched on with last.
+    /// Returns the kernel that the VM was last booted with.
     #[must_use]
     pub fn kernel(&self) -> Kernel {
         self.kernel
     }
 
-    /// Takes the power away: what its kernel hasn't written is lost.
+    /// Simulates a power failure by killing QEMU. Data that the guest kernel hasn't written to disk is lost.
     pub fn cut_power(&mut self) {
         self.used = self.processor_time();
         if let Some(mut qemu) = self.qemu.take() {
-            // One that has ended by itself is as off as wanted.
+            // QEMU may already have exited.
             let _ended = qemu.kill();
             let _reaped = qemu.wait();
         }
@@ -183,8 +173,8 @@ impl Machine {
         let payload = format!("file={},if=virtio,format=raw,readonly=on", self.place.payload.display());
         let mac = format!("virtio-net-pci,netdev=wire,romfile=,mac=52:54:00:00:00:{:02x}", self.number);
         let agent = format!("socket,id=agent,server=on,wait=off,path={}", self.file("agent").display());
-        // The kernel's check of the timer counts on a processor that is not taken away; should it panic all the same, it
-        // tries again.
+        // Disable the kernel's timer check, which fails if the host deschedules the vCPU. If the kernel
+        // panics anyway, it reboots.
         let line = "console=ttyS0 root=/dev/vda rw quiet loglevel=4 mitigations=off net.ifnames=0 \
                     systemd.show_status=no no_timer_check panic=1";
         [
@@ -216,10 +206,11 @@ impl Machine {
     }
 }
 
-/// User and system time of a process, of all its threads.
+/// Returns the user plus system CPU time of all threads of a process.
 fn used_by(pid: u32) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // After the name in brackets come field 3 and those that follow; the two are 14 and 15, in ticks of 10 ms.
+    // Field 3 is the first after the parenthesized name. utime and stime are fields 14 and 15, in 10 ms
+    // ticks.
     let ticks = stat.rsplit(')').next()?.split_whitespace().skip(11).take(2);
     let ticks: u64 = ticks.map_while(|field| field.parse::<u64>().ok()).sum();
     Some(Duration::from_millis(ticks * 10))
@@ -231,14 +222,14 @@ impl Drop for Machine {
     }
 }
 
-/// Which machines.
+/// The number of VMs and their hardware.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
-    /// How many.
+    /// Number of VMs.
     pub machines: u8,
-    /// What each of them has.
+    /// Memory of each VM.
     pub memory_mib: u32,
-    /// The model that QEMU emulates.
+    /// The CPU model that QEMU emulates.
     pub processor: &'static str,
 }
 

@@ -1,4 +1,5 @@
-//! `dray-vm run TIER`: boots the machines, takes the steps and says which held. Ends with `vm: N passed, N failed`.
+//! `dray-vm run TIER` boots the VMs, runs the tier's steps and reports each result. The last line is
+//! `vm: N passed, N failed`.
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -11,7 +12,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Whole machines with Dray on them
+/// Test Dray on QEMU virtual machines
 #[derive(Debug, Parser)]
 struct Arguments {
     #[command(subcommand)]
@@ -20,49 +21,49 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Boot the machines and take every step
+    /// Boot the VMs and run the test steps
     Run {
-        /// On one machine alone, or on three that are a cluster
+        /// Test tier: a single VM, or a cluster of three
         #[arg(value_enum)]
         tier: Tier,
-        /// The repository
+        /// Root directory of the repository
         #[arg(long, value_name = "DIR")]
         repository: PathBuf,
-        /// What cargo said when it built the kernel crates' tests; the cluster needs none
+        /// Cargo's JSON messages from building the kernel crates' tests (not needed for the cluster tier)
         #[arg(long, value_name = "FILE")]
         tests: Option<PathBuf>,
-        /// Only steps whose name contains one of these, and those before which nothing else can be done
+        /// Run only the setup steps and the steps whose name contains WORD
         #[arg(long, value_name = "WORD")]
         only: Vec<String>,
     },
-    /// Count on Redis from inside a machine
+    /// Run the Redis counter client (used inside a VM)
     Count {
-        /// Where Redis listens
+        /// Address of the Redis server
         address: SocketAddr,
-        /// Until this file is there
+        /// Stop when this file exists
         #[arg(long)]
         stop: PathBuf,
-        /// Where the result goes
+        /// File to write the statistics to
         #[arg(long)]
         tally: PathBuf,
     },
 }
 
-/// The machines, and what is to be seen on them.
+/// A set of VMs and the tests that run on them.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Tier {
-    /// One: the kernel, and what the kernel-facing crates make of it
+    /// One VM: test the kernel and the kernel-facing crates
     Kernel,
-    /// Three: a cluster
+    /// Three VMs: test a cluster
     Cluster,
 }
 
 impl Tier {
     fn size(self) -> Size {
         match self {
-            // It is a whole cluster within one machine.
+            // This VM runs an entire cluster.
             Tier::Kernel => Size { machines: 1, memory_mib: 3072, processor: "max" },
-            // All that "max" has makes a boot take half as long again: 57 s of processors instead of 38.
+            // With the "max" CPU model, a boot takes 57 s of CPU time instead of 38 s.
             Tier::Cluster => Size { machines: 3, memory_mib: 1024, processor: "Nehalem,+xsave" },
         }
     }
@@ -74,7 +75,7 @@ impl Tier {
         }
     }
 
-    /// So many of its steps make of the machines what all others need.
+    /// Returns the number of initial steps that always run, because all other steps depend on them.
     fn vital(self) -> usize {
         match self {
             Tier::Kernel => 2,
@@ -90,10 +91,10 @@ fn main() -> Result<()> {
     }
 }
 
-/// Takes the steps; one that fails doesn't keep the others from being tried.
+/// Runs a tier's steps. A failed step doesn't prevent the later ones from running.
 fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String]) -> Result<()> {
     let began = Instant::now();
-    let dir = tempfile::Builder::new().prefix("dray-vm-").tempdir().context("make a directory")?;
+    let dir = tempfile::Builder::new().prefix("dray-vm-").tempdir().context("failed to create a temporary directory")?;
     let mut lab = prepare(tier.size(), repository, tests, dir.path())?;
     let machines = lab.cluster.machines.len();
     println!("vm: {machines} machines are up ({})", took(began.elapsed(), lab.cluster.processor_time()));
@@ -106,13 +107,13 @@ fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String]) -> 
             false => {}
         }
     }
-    println!("vm: all of it ({})", took(began.elapsed(), lab.cluster.processor_time()));
+    println!("vm: total ({})", took(began.elapsed(), lab.cluster.processor_time()));
     println!("vm: {passed} passed, {failed} failed");
     ensure!(failed == 0, "{failed} steps failed");
     Ok(())
 }
 
-/// Takes one step and says what came of it: whether it held.
+/// Runs one step, prints its result, and returns whether it passed.
 fn take(lab: &mut Lab, step: &Step) -> bool {
     let (began, used) = (Instant::now(), lab.cluster.processor_time());
     let result = (step.run)(lab);
@@ -126,14 +127,14 @@ fn take(lab: &mut Lab, step: &Step) -> bool {
     result.is_ok()
 }
 
-/// The second figure is what counts where other things run beside the machines.
+/// Formats wall time and CPU time. On a busy host, only the CPU time is meaningful.
 fn took(time: Duration, used: Duration) -> String {
-    format!("{:.0} s, {:.0} s of processors", time.as_secs_f32(), used.as_secs_f32())
+    format!("{:.0} s, {:.0} s of CPU", time.as_secs_f32(), used.as_secs_f32())
 }
 
 fn prepare(size: Size, repository: &Path, tests: Option<&Path>, run: &Path) -> Result<Lab> {
-    let own = std::env::current_exe().context("find the own program")?;
-    let programs = own.parent().context("the program is in no directory")?.to_owned();
+    let own = std::env::current_exe().context("failed to find the current executable")?;
+    let programs = own.parent().context("path of the current executable has no parent directory")?.to_owned();
     let tests = tests.map_or_else(|| Ok(Vec::new()), built_tests)?;
     let images = repository.join("target/vm");
     let place = Place { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
@@ -149,6 +150,6 @@ fn prepare(size: Size, repository: &Path, tests: Option<&Path>, run: &Path) -> R
 }
 
 fn built_tests(messages: &Path) -> Result<Vec<Test>> {
-    let text = std::fs::read_to_string(messages).with_context(|| format!("read {}", messages.display()))?;
+    let text = std::fs::read_to_string(messages).with_context(|| format!("failed to read {}", messages.display()))?;
     payload::tests_in(&text)
 }

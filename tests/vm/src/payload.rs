@@ -1,6 +1,8 @@
-//! The disk with everything that is installed and run in the machines: programs, deploy scripts, CRIU, tests.
+//! Builds the payload disk with everything that the VMs install and run: binaries, deploy scripts, CRIU and
+//! tests.
 //!
-//! A directory first, then a file system made of it without a loop device. The machines mount it read-only.
+//! The files are collected in a directory, from which `mke2fs` creates a filesystem without a loop device.
+//! The VMs mount it read-only.
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
@@ -8,39 +10,39 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Where the machines see it.
+/// Mount point of the payload disk inside the VMs.
 pub const MOUNT: &str = "/mnt/dray";
 
-/// What `deploy/install.sh` installs.
+/// The binaries that `deploy/install.sh` installs.
 const INSTALLED: [&str; 3] = ["dray-scheduler", "dray-node-agent", "clusterctl"];
 const FILES: [&str; 3] = ["deploy", "docs", "examples"];
 const IMAGE_BYTES: u64 = 1 << 30;
 
-/// What goes onto the disk.
+/// The sources of the payload disk's files.
 #[derive(Debug, Clone)]
 pub struct Contents {
-    /// The repository.
+    /// Root directory of the repository.
     pub repository: PathBuf,
-    /// Where the programs were built.
+    /// Directory with the built binaries.
     pub programs: PathBuf,
-    /// A CRIU that works here, with its libraries; the machines have no network to fetch one.
+    /// A working CRIU installation with its libraries. The VMs have no internet access to download one.
     pub criu: PathBuf,
-    /// Tests to be run in a machine.
+    /// The test binaries to run in a VM.
     pub tests: Vec<Test>,
 }
 
-/// A test program that cargo built.
+/// A test binary built by cargo.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Test {
-    /// Crate and target, for instance `container-runtime-life`.
+    /// Package directory and target name, such as `runtime-migrate`.
     pub name: String,
-    /// The program.
+    /// Path of the binary on the host.
     pub path: PathBuf,
-    /// Not a test itself but started by tests, from exactly this path.
+    /// Whether this is a helper that tests start from exactly this path, rather than a test itself.
     pub is_program: bool,
 }
 
-/// What cargo says of each thing it built (`--message-format=json`).
+/// One line of cargo's `--message-format=json` output.
 #[derive(Deserialize)]
 struct Message {
     executable: Option<PathBuf>,
@@ -59,14 +61,11 @@ struct Profile {
     test: bool,
 }
 
-/// The test programs in cargo's messages.
-///
-/// # Errors
-/// When they aren't cargo's.
+/// Extracts the test binaries from cargo's JSON messages.
 pub fn tests_in(messages: &str) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for line in messages.lines() {
-        let message: Message = serde_json::from_str(line).context("not a message of cargo")?;
+        let message: Message = serde_json::from_str(line).context("failed to parse a cargo JSON message")?;
         if let Message {
             executable: Some(path),
             manifest_path: Some(manifest),
@@ -82,12 +81,9 @@ pub fn tests_in(messages: &str) -> Result<Vec<Test>> {
     Ok(tests)
 }
 
-/// Makes the disk.
-///
-/// # Errors
-/// When something is missing, or a tool fails.
+/// Builds the payload disk image at `image`.
 pub fn make(contents: &Contents, image: &Path) -> Result<()> {
-    let tree = tempfile::tempdir_in(image.parent().unwrap_or(Path::new("/"))).context("make a directory")?;
+    let tree = tempfile::tempdir_in(image.parent().unwrap_or(Path::new("/"))).context("failed to create a temporary directory")?;
     let at = |path: &str| tree.path().join(path);
     for dir in ["bin", "tests"] {
         fs::create_dir(at(dir))?;
@@ -107,7 +103,7 @@ pub fn make(contents: &Contents, image: &Path) -> Result<()> {
     run(Command::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(tree.path()).arg(image))
 }
 
-/// Without what a debugger would need, which is most of it.
+/// Copies a binary without its symbols and debug info, which make up most of its size.
 fn copy_program(from: &Path, to: &Path) -> Result<()> {
     ensure!(from.exists(), "{} is missing: `make test-vm` builds it", from.display());
     run(Command::new("strip").arg("-o").arg(to).arg(from))
@@ -118,7 +114,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
 }
 
 fn run(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("run {command:?}"))?;
+    let status = command.status().with_context(|| format!("failed to run {command:?}"))?;
     ensure!(status.success(), "{command:?} failed");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! What is to be seen on the machines, in the order of the run: each step leaves the cluster as the next one needs it.
+//! The three-VM cluster tests, in run order. Each step leaves the cluster in the state that the next one
+//! needs.
 
 pub mod crossing;
 pub mod kernel;
@@ -13,46 +14,47 @@ use dray_e2e::client::Tally;
 use dray_e2e::view::Migration;
 use std::net::SocketAddr;
 
-/// What steps work with.
+/// The environment that all test steps share.
 #[derive(Debug)]
 pub struct Lab {
-    /// The machines.
+    /// The cluster of VMs under test.
     pub cluster: Cluster,
-    /// Kernel tests to be run in one of them.
+    /// The kernel-facing test binaries to run in a VM.
     pub tests: Vec<Test>,
-    /// Where the images are.
+    /// Directory with the VM images.
     pub images: std::path::PathBuf,
-    /// Where all of it was built.
+    /// Root directory of the repository that everything was built in.
     pub repository: std::path::PathBuf,
 }
 
-/// One thing that is to be so.
+/// One named test step.
 pub struct Step {
-    /// In words.
+    /// The description printed in the results.
     pub name: &'static str,
-    /// Finds out; what it gives is printed beside the name.
+    /// Runs the step. The returned text is printed next to the name.
     pub run: fn(&mut Lab) -> Result<String>,
 }
 
-/// Those that need a cluster of whole machines. It is upgraded to a simulated next release. Machine 3 is the one that loses its power, and comes back with the later
-/// kernel the first time.
+/// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
+/// loses power; the first time, it reboots into the newer kernel.
 pub const STEPS: [Step; 11] = [
     Step { name: kernel::KIND, run: kernel::is_another_machine },
-    Step { name: "deploy/install.sh makes a cluster of three machines", run: installs },
+    Step { name: "deploy/install.sh creates a cluster of three machines", run: installs },
     Step { name: "an image is imported and Redis runs", run: starts },
-    Step { name: "the cluster is upgraded machine by machine under a client", run: upgrade::upgrades },
-    Step { name: "Redis moves there and back under a client, by soft-dirty bits", run: moves },
-    Step { name: "an agent is started again under a running container", run: agent_restarts },
+    Step { name: "a rolling upgrade keeps a client connected", run: upgrade::upgrades },
+    Step { name: "Redis migrates back and forth under load, with soft-dirty bits", run: moves },
+    Step { name: "a container survives an agent restart", run: agent_restarts },
     Step { name: "a drained node is empty", run: drains },
-    Step { name: "the target loses its power during a migration", run: power::target_loses_it },
-    Step { name: "between two kernels, in both directions", run: crossing::crosses_kernels },
-    Step { name: "the source loses its power during two migrations", run: power::source_loses_it },
-    Step { name: "after a reboot everything comes back", run: power::all_reboot },
+    Step { name: "the target loses power during a migration", run: power::target_loses_it },
+    Step { name: "a task migrates between two kernels, in both directions", run: crossing::crosses_kernels },
+    Step { name: "the source loses power during two migrations", run: power::source_loses_it },
+    Step { name: "the cluster recovers from a reboot of all machines", run: power::all_reboot },
 ];
 
-/// The task that moves.
+/// The task that the steps migrate.
 pub(crate) const TASK: &str = "redis-0";
-/// So many keys of 1000 bytes are in it: enough for copying to be worth rounds, and little for an emulated machine.
+/// Number of 1000-byte keys stored in Redis: enough to make pre-copy worthwhile, yet small enough for an
+/// emulated VM.
 const KEYS: u32 = 20_000;
 
 fn installs(lab: &mut Lab) -> Result<String> {
@@ -60,17 +62,18 @@ fn installs(lab: &mut Lab) -> Result<String> {
     lab.cluster.await_nodes(3)?;
     let guest = lab.cluster.guest(2)?;
     let keys = "stat -c '%a %U' /etc/dray/*/key.pem | sort -u";
-    ensure!(guest.run(keys, SOON)? == "600 root\n", "keys are readable: {}", guest.run(keys, SOON)?);
+    ensure!(guest.run(keys, SOON)? == "600 root\n", "private keys must have mode 600 and owner root, found: {}", guest.run(keys, SOON)?);
     let user = guest.run("ps -o user= -C dray-scheduler", SOON)?;
-    ensure!(user.trim() != "root" && !user.trim().is_empty(), "the scheduler runs as {user}");
+    ensure!(user.trim() != "root" && !user.trim().is_empty(), "scheduler must run as an unprivileged user, but runs as {user}");
     guest
         .run(&format!("{MOUNT}/deploy/install.sh --from {MOUNT}/bin --no-setup"), PATIENT)
-        .context("again")?;
+        .context("failed to run install.sh a second time")?;
     lab.cluster.await_nodes(3)?;
-    Ok(String::from("schedulers without privileges, keys for root alone"))
+    Ok(String::from("schedulers run unprivileged, and only root can read the keys"))
 }
 
-/// An emulated machine takes seconds for what takes a real one 60 ms: copying goes on in vain for the usual budget.
+/// Starts Redis with a relaxed downtime budget. An emulated VM needs seconds where real hardware needs 60 ms,
+/// so pre-copy would never meet the default budget.
 fn starts(lab: &mut Lab) -> Result<String> {
     let cluster = &lab.cluster;
     cluster.ctl(&format!("image import {MOUNT}/images/redis.tar"))?;
@@ -80,7 +83,7 @@ fn starts(lab: &mut Lab) -> Result<String> {
     let task = cluster.await_running(TASK, None)?;
     let fill = format!("for i = 1, {KEYS} do redis.call(\"set\", i, string.rep(\"x\", 1000)) end");
     cluster.ctl(&format!("exec {TASK} -- redis-cli eval '{fill}' 0"))?;
-    Ok(format!("on {} as {}", task.node, task.ip))
+    Ok(format!("on {} with IP {}", task.node, task.ip))
 }
 
 fn moves(lab: &mut Lab) -> Result<String> {
@@ -107,8 +110,8 @@ fn agent_restarts(lab: &mut Lab) -> Result<String> {
         guest.run("until systemctl is-active -q dray-node-agent; do sleep 0.5; done", SOON)?;
         lab.cluster.await_running(TASK, Some(&task.node))?;
     }
-    ensure!(guest.run(init, SOON)? == before, "the container did not live on");
-    Ok(String::from("its process lived on"))
+    ensure!(guest.run(init, SOON)? == before, "container did not survive the agent restart");
+    Ok(String::from("the container's process survived"))
 }
 
 fn drains(lab: &mut Lab) -> Result<String> {
@@ -116,41 +119,42 @@ fn drains(lab: &mut Lab) -> Result<String> {
     lab.cluster.ctl(&format!("drain {} --timeout 4m", before.node))?;
     let after = lab.cluster.await_running(TASK, None)?;
     lab.cluster.ctl(&format!("uncordon {}", before.node))?;
-    ensure!(after.node != before.node, "it still is on {}", before.node);
-    ensure!(after.restarts == before.restarts, "it was started anew");
-    Ok(format!("{TASK} moved from {} to {}", before.node, after.node))
+    ensure!(after.node != before.node, "task is still on the drained node {}", before.node);
+    ensure!(after.restarts == before.restarts, "task was restarted by the drain");
+    Ok(format!("{TASK} migrated from {} to {}", before.node, after.node))
 }
 
-/// In rounds, by soft-dirty bits: the machines with the older kernel have nothing better.
+/// Checks that a migration pre-copied most memory using soft-dirty bits, the only tracking that the older
+/// kernel supports.
 pub(crate) fn was_copied_before_the_freeze(migration: &Migration) -> Result<()> {
     let Migration { terms, rounds, memory_bytes, frozen_bytes, .. } = migration;
-    ensure!(terms.engine == "softDirty", "changed memory was found by {}", terms.engine);
-    let first = rounds.first().context("it had no round while the task ran")?;
-    ensure!(*memory_bytes > u64::from(KEYS) * 1000, "it has {memory_bytes} bytes of memory");
-    ensure!(frozen_bytes * 4 < first.sent_bytes, "{frozen_bytes} bytes while it was frozen: {rounds:?}");
+    ensure!(terms.engine == "softDirty", "expected softDirty page tracking, got {}", terms.engine);
+    let first = rounds.first().context("migration had no pre-copy round")?;
+    ensure!(*memory_bytes > u64::from(KEYS) * 1000, "task has only {memory_bytes} bytes of memory, less than its stored keys");
+    ensure!(frozen_bytes * 4 < first.sent_bytes, "too much data sent while frozen ({frozen_bytes} bytes); pre-copy rounds: {rounds:?}");
     Ok(())
 }
 
-/// It runs there and nowhere else, with all it had: what a machine that is on runs beside it would be seen.
+/// Checks that each powered-on VM runs exactly one Redis process per occurrence in `nodes`, and no others.
 pub(crate) fn only_runs_on(cluster: &Cluster, nodes: &[&str]) -> Result<()> {
     for machine in cluster.machines.iter().filter(|machine| machine.is_on()) {
         let expected = nodes.iter().filter(|node| **node == machine.name).count();
         let found = machine.guest().run("pgrep -c -x redis-server || true", SOON)?;
-        ensure!(found.trim() == expected.to_string(), "{} runs on {}", found.trim(), machine.name);
+        ensure!(found.trim() == expected.to_string(), "unexpected number of Redis processes ({}) on {}", found.trim(), machine.name);
     }
     Ok(())
 }
 
-/// Not for how long it was frozen: the machines' clocks are minutes apart.
+/// Summarizes a migration. Omits the freeze time, because the VMs' clocks differ by minutes.
 pub(crate) fn figures(migration: &Migration) -> String {
     let Migration { source, target, rounds, frozen_bytes, .. } = migration;
-    format!("{source} → {target} {} rounds, {} KiB frozen", rounds.len(), frozen_bytes >> 10)
+    format!("{source} → {target} {} pre-copy rounds, {} KiB sent while frozen", rounds.len(), frozen_bytes >> 10)
 }
 
-/// What a client saw, by its own clock.
+/// Summarizes a client's statistics, measured by its own clock.
 pub(crate) fn seen(tally: &Tally) -> String {
     let stall_ms = tally.longest_stall_us(0, u64::MAX) / 1000;
-    format!("{} replies over one connection, the latest after {stall_ms} ms", tally.requests)
+    format!("{} replies over one connection, max latency {stall_ms} ms", tally.requests)
 }
 
 pub(crate) fn service(ip: std::net::Ipv4Addr) -> SocketAddr {

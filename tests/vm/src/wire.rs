@@ -1,7 +1,7 @@
-//! The wire between the machines: an Ethernet switch without memory, over Unix datagram sockets.
+//! The network between the VMs: a non-learning Ethernet switch over Unix datagram sockets.
 //!
-//! QEMU sends each frame of a machine to that machine's port here, and the port's thread hands it to every other
-//! machine that is plugged in. Nothing leaves this process and QEMU's; the machines have no other network.
+//! QEMU sends each VM's frames to that VM's port, and the port's thread floods them to all other VMs. No
+//! traffic leaves this process and QEMU; the VMs have no other network.
 
 use anyhow::{Context, Result};
 use std::io;
@@ -9,36 +9,33 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A frame with room for more than anyone's MTU.
+/// Size of the frame buffer, larger than any MTU.
 const FRAME_BYTES: usize = 65_536;
-/// A machine that takes no frame for so long loses it, as from a full queue.
+/// A frame is dropped if a VM doesn't accept it within this time, as with a full queue.
 const PATIENCE: Duration = Duration::from_millis(200);
 
-/// Where a machine's network card is plugged in.
+/// The pair of Unix sockets that connects a VM's NIC to the switch.
 #[derive(Debug, Clone)]
 pub struct Socket {
-    /// QEMU receives here.
+    /// The socket on which QEMU receives frames.
     pub machine: PathBuf,
-    /// QEMU sends here.
+    /// The switch port to which QEMU sends frames.
     pub port: PathBuf,
 }
 
 impl Socket {
-    /// The socket of the machine of this name.
+    /// Returns the socket paths for the VM `name`.
     #[must_use]
     pub fn of(dir: &Path, name: &str) -> Socket {
         Socket { machine: dir.join(format!("{name}.card")), port: dir.join(format!("{name}.port")) }
     }
 }
 
-/// Joins the machines; works until the process ends.
-///
-/// # Errors
-/// When a port can't be made.
+/// Starts the switch, with one thread per port that runs until the process exits.
 pub fn connect(sockets: &[Socket]) -> Result<()> {
     for (number, socket) in sockets.iter().enumerate() {
         let port = UnixDatagram::bind(&socket.port)
-            .with_context(|| format!("make the port {}", socket.port.display()))?;
+            .with_context(|| format!("failed to bind switch port {}", socket.port.display()))?;
         port.set_write_timeout(Some(PATIENCE))?;
         let others = sockets.iter().enumerate().filter(|(other, _)| *other != number);
         let others: Vec<PathBuf> = others.map(|(_, socket)| socket.machine.clone()).collect();
@@ -47,7 +44,7 @@ pub fn connect(sockets: &[Socket]) -> Result<()> {
     Ok(())
 }
 
-/// Hands on what one machine sends. One that is off or doesn't keep up loses frames, as on a real wire.
+/// Floods one VM's frames to the others. A VM that is off or too slow loses frames, as on a real network.
 fn forward(port: &UnixDatagram, others: &[PathBuf]) -> io::Result<()> {
     let mut frame = vec![0; FRAME_BYTES];
     loop {
@@ -77,6 +74,6 @@ mod tests {
             assert_eq!(&frame[..length], b"frame");
         }
         cards[1].set_nonblocking(true).unwrap();
-        assert!(cards[1].recv(&mut [0; 16]).is_err(), "nothing comes back to the sender");
+        assert!(cards[1].recv(&mut [0; 16]).is_err(), "frame must not be echoed to its sender");
     }
 }

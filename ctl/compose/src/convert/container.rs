@@ -1,4 +1,4 @@
-//! Converts what a service says about its container: image, command, limits, privileges and health.
+//! Converts a service's container settings: image, command, limits, privileges and health check.
 
 use super::units::{self, Unit};
 use super::{Context, Service, Step, carry, legal, mounts, objects, ports};
@@ -23,7 +23,8 @@ pub(super) const STEPS: &[Step] = &[
     health,
 ];
 
-/// The keys that are one field each. Of two keys for the same field, the later one wins.
+/// Compose keys that map directly to one manifest field. If two keys map to the same field, the later one
+/// wins.
 const PLAIN_KEYS: &[(&str, &str, Unit)] = &[
     ("working_dir", "workingDir", units::text),
     ("user", "user", units::text),
@@ -56,11 +57,12 @@ const PULL_POLICIES: [(&str, &str); 8] = [
     ("weekly", "always"),
 ];
 
-/// Docker's `interval` and `timeout` of a health check.
+/// Docker's default `interval` and `timeout` for a health check.
 const HEALTH_TIME: Duration = Duration::from_secs(30);
-/// The least time for a start. Docker never stops an unhealthy container, so many files allow a database too little time.
+/// Minimum health check start period. Docker never stops an unhealthy container, so many Compose files give a
+/// database too little time to start.
 const STARTING_MIN: Duration = Duration::from_secs(300);
-/// The most failures that a probe can count.
+/// Maximum `failureThreshold` of a probe.
 const FAILURES_MAX: u64 = 100;
 
 fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
@@ -69,7 +71,7 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let image = match (node.find("image"), node.find("build")) {
         (Some(image), _) => image.with_text(image.text()?),
         (None, Some(build)) => build.with_text(format!("{}:latest", cx.name_of(service.name))),
-        (None, None) => return Err(node.remark("has neither `image` nor `build`")),
+        (None, None) => return Err(node.remark("either `image` or `build` is required")),
     };
     to.set("image", image.clone());
     if let Some(written) = node.find("build") {
@@ -102,11 +104,11 @@ fn build(node: &Node, image: &str) -> Result<Build> {
     })
 }
 
-/// The directory from which an image is built.
+/// Returns the build context directory. Remote (Git or URL) contexts are rejected.
 pub(super) fn build_context(build: &Node) -> Result<std::path::PathBuf> {
     match build.find("context") {
         Some(url) if url.text()?.contains("://") || url.text()?.starts_with("git@") => {
-            Err(url.remark("not supported: clone the repository, and name its directory"))
+            Err(url.remark("not supported: remote build context; clone the repository and specify its directory"))
         }
         Some(context) => context.path(),
         None => Ok(build.place.file.dir.clone()),
@@ -118,7 +120,7 @@ fn command(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
     if let Some(entrypoint) = service.node.find("entrypoint") {
         let words = units::words(entrypoint)?;
         if words.concat().is_empty() {
-            // An empty entrypoint switches the image's entrypoint off, and so does a manifest's `command`.
+            // An empty entrypoint disables the image's entrypoint, as does a manifest's `command`.
             service.node.required("command")?;
             field = "command";
         } else {
@@ -133,7 +135,8 @@ fn command(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
 
 fn plain_keys(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     carry(service.node, to, PLAIN_KEYS)?;
-    // Under Docker a limit reserves nothing. In a manifest it reserves as much, unless there is a request.
+    // In Docker a limit reserves nothing. In a manifest the request defaults to the limit, so set a minimal
+    // request.
     for (resource, least) in [("cpu", "1m"), ("memory", "4Mi")] {
         let request = format!("resources.requests.{resource}");
         if let (Some(limit), None) = (to.find(&format!("resources.limits.{resource}")), to.find(&request)) {
@@ -148,7 +151,8 @@ fn open_files(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
     carry(service.node, to, &[("ulimits.nofile", "ulimits.nofile", hard)])
 }
 
-/// A task changes its node, so a device's path means nothing. The limits apply to the volumes instead.
+/// Converts `blkio_config` rates to limits on the service's volumes. Device paths are ignored because tasks
+/// migrate between nodes.
 fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let table: [(&str, &str, Unit); 4] = [
         ("device_read_bps", "ioLimits.readBps", units::bytes),
@@ -159,12 +163,12 @@ fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
     for (key, field, unit) in table {
         let [first, others @ ..] = service.node.items_at(&format!("blkio_config.{key}"))? else { continue };
         if to.items_at("volumes")?.is_empty() {
-            cx.report.note(first, "left out: only volumes can be limited, and this service has none");
+            cx.report.note(first, "ignored: I/O limits apply only to volumes, and this service has none");
             continue;
         }
         carry(first, to, &[("rate", field, unit)])?;
         for other in others {
-            cx.report.note(other, "left out: the first rate applies to each volume of the service");
+            cx.report.note(other, "ignored: the first rate applies to every volume of the service");
         }
     }
     Ok(())
@@ -177,11 +181,11 @@ fn security_options(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
                 to.set("securityContext.noNewPrivileges", units::flag(&option.with_text(value))?)
             }
             (_, "unconfined" | "disable") => {
-                cx.report.note(option, "left out: all containers are confined in the same way")
+                cx.report.note(option, "ignored: container confinement cannot be disabled")
             }
             _ => cx
                 .report
-                .refuse(option, "not supported: Dray loads no profiles of seccomp, AppArmor or SELinux"),
+                .refuse(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
         }
     }
     Ok(())
@@ -192,10 +196,10 @@ fn namespaces(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Resu
         (
             "network_mode",
             &["service", "bridge", "default", "none"][..],
-            "a task has its own network; list what it listens on in `ports`",
+            "each task has its own network namespace; list its ports in `ports`",
         ),
-        ("pid", &["service"], "a container sees only the processes of its own task"),
-        ("ipc", &["private", "shareable"], "each container has its own shared memory"),
+        ("pid", &["service"], "a PID namespace can be shared only within a task"),
+        ("ipc", &["private", "shareable"], "each container has its own IPC namespace"),
     ] {
         if let Some(mode) = service.node.find(key)
             && !fine.contains(&mode.text()?.split(':').next().unwrap_or_default())
@@ -210,8 +214,8 @@ fn sysctls(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Result 
     for (name, value) in service.node.entries_at("sysctls")? {
         let only_tunes = ["net.core.", "net.ipv4.tcp_", "net.ipv6.", "net.ipv4.ip_unprivileged_port_start"];
         match only_tunes.iter().any(|start| name.starts_with(start)) {
-            true => cx.report.note(value, "left out: all tasks have the same settings of the kernel"),
-            false => cx.report.refuse(value, "not supported: all tasks have the same settings of the kernel"),
+            true => cx.report.note(value, "ignored: sysctls cannot be set per task"),
+            false => cx.report.refuse(value, "not supported: sysctls cannot be set per task"),
         }
     }
     Ok(())
@@ -223,7 +227,7 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
         _ if check.is_on("disable")? => None,
         Some(test) => health_command(test)?,
         None => {
-            cx.report.note(check, "left out: without `test`, the image's check is used with its own times");
+            cx.report.note(check, "ignored: without `test`, the image's health check is used unchanged");
             return Ok(());
         }
     };
@@ -234,7 +238,7 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
     Ok(())
 }
 
-/// The command of a health check. `None`: the check is switched off.
+/// Returns the health check command, or `None` if the check is disabled.
 fn health_command(test: &Node) -> Result<Option<Node>> {
     let in_shell = |line: &str| Some(test.with_texts(["/bin/sh", "-c", line]));
     if let Ok(line) = test.text() {
@@ -243,18 +247,19 @@ fn health_command(test: &Node) -> Result<Option<Node>> {
     match units::words(test)?.split_first().map(|(first, rest)| (first.as_str(), rest)) {
         Some(("NONE", _)) => Ok(None),
         Some(("CMD", words)) => Ok(Some(test.with_texts(words))),
-        // Docker, too, gives further words to the shell as its arguments.
+        // Like Docker, pass any additional items to the shell as arguments.
         Some(("CMD-SHELL", words)) => {
             Ok(Some(test.with_texts([&["/bin/sh".into(), "-c".into()], words].concat())))
         }
-        _ => Err(test.remark("the list must begin with CMD, CMD-SHELL or NONE")),
+        _ => Err(test.remark("the list must start with CMD, CMD-SHELL or NONE")),
     }
 }
 
 fn probe(check: &Node, command: Node) -> Result<Node> {
     let time = |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
     let (interval, timeout) = (time("interval")?.unwrap_or(HEALTH_TIME), time("timeout")?);
-    // Dray's timeout can't be longer than its interval. A check must not get less time than the file allows it.
+    // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the configured
+    // timeout.
     let every = interval.max(timeout.unwrap_or_default());
     let mut probe = check.with_keys(&[]);
     probe.set("exec.command", command);

@@ -1,4 +1,5 @@
-//! Turns a bind mount of the project's own files into a Config, or into a Secret if not everybody may read them.
+//! Converts a bind mount of project files into a Config, or into a Secret if any file is `.env` or not
+//! world-readable.
 
 use super::mounts::Mount;
 use super::objects::{BYTES_MAX, Kind, key_for};
@@ -9,9 +10,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The most files that are copied for one mount.
+/// Maximum number of files copied for one bind mount.
 const FILES_MAX: usize = 64;
-/// Files that only keep a directory in a repository, and the repository itself.
+/// Git metadata and placeholder files, which are not copied.
 const PASSED_OVER: [&str; 4] = [".git", ".gitkeep", ".gitignore", ".keep"];
 
 struct Found {
@@ -20,7 +21,7 @@ struct Found {
     size_bytes: u64,
 }
 
-/// Whether nothing is at a path, or a directory without files.
+/// Whether a path doesn't exist or is a directory without files.
 pub(super) fn is_empty(path: &Path) -> bool {
     matches!(path.try_exists(), Ok(false)) || list(path).is_ok_and(|files| files.is_empty())
 }
@@ -55,14 +56,15 @@ pub(super) fn convert(
         entries.push(entry(&target.to_string_lossy(), &from, file));
     }
     if !mount.read_only {
-        cx.report.note(node, "the container gets a read-only copy, and nothing that it writes there is kept. Add :ro if that is fine, or use a named volume");
+        cx.report.note(node, "mounted as a read-only copy, so writes are not persisted; add :ro to accept this, or use a named volume");
     }
-    // Only a whole directory hides the files that the image has there, as a bind mount does.
+    // Only a whole-directory mount hides the image's files at that path, as a bind mount does.
     Ok(found.first().filter(|_| is_flat).map_or(entries, |first| vec![entry(mount.target, &name, first)]))
 }
 
 impl Found {
-    /// The permissions of the copy. The file's owner means nothing in the container, so every user there may read it.
+    /// Returns the mode of the copy. It is world-readable because the original owner is meaningless in the
+    /// container.
     fn mode(&self) -> &'static str {
         if self.mode & 0o100 == 0 { "0444" } else { "0555" }
     }
@@ -70,25 +72,25 @@ impl Found {
 
 fn small_files(source: &Path, node: &Node) -> Result<Vec<Found>> {
     let found =
-        list(source).map_err(|cause| node.remark(format!("can't copy {}: {cause}", shown(source))))?;
+        list(source).map_err(|cause| node.remark(format!("failed to copy {}: {cause}", shown(source))))?;
     if found.len() > FILES_MAX || found.iter().map(|file| file.size_bytes).sum::<u64>() > BYTES_MAX as u64 {
         return Err(node.remark(format!(
-            "not supported: {} has more than {FILES_MAX} files or {} KiB, too much to copy to the cluster. Put it into the image, \
-             or use a named volume and fill it with `clusterctl cp`", shown(source), BYTES_MAX >> 10)));
+            "not supported: {} exceeds the limit of {FILES_MAX} files or {} KiB for copying to the cluster; add it to the image, \
+            or use a named volume and populate it with `clusterctl cp`", shown(source), BYTES_MAX >> 10)));
     }
     Ok(found)
 }
 
-/// The files at a path, by name. The search ends when it has found too many.
+/// Lists the files under a path, sorted by name. Stops once more than `FILES_MAX` are found.
 fn list(source: &Path) -> io::Result<Vec<Found>> {
     let (mut found, mut left) = (Vec::new(), vec![source.to_owned()]);
     let real = source.canonicalize()?;
     while let Some(path) = left.pop().filter(|_| found.len() <= FILES_MAX) {
         let metadata = fs::metadata(&path)?;
-        // Under Docker a link that leads out of the directory never shows a file of this machine.
+        // In Docker, a symlink that points outside the mounted directory never exposes a host file.
         if !path.canonicalize()?.starts_with(&real) || !(metadata.is_file() || metadata.is_dir()) {
             return Err(io::Error::other(format!(
-                "{} is a special file, or a link to the outside",
+                "{} is a special file or a symlink that points outside the mount",
                 shown(&path)
             )));
         } else if metadata.is_file() {

@@ -1,4 +1,4 @@
-//! Converts what a service says about its workload: how many tasks, where, and how they are restarted and updated.
+//! Converts a service's workload settings: replicas, placement, restart policy and update policy.
 
 use super::{Context, Service, Step, carry, units};
 use crate::PROJECT_LABEL;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 pub(super) const STEPS: &[Step] = &[kind, update, restart, stop, placement];
 
-/// The `parallelism` that replaces all tasks together.
+/// An `update.parallelism` high enough to replace all tasks at once.
 const ALL_AT_ONCE: u64 = 10_000;
 
 fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
@@ -15,7 +15,7 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
     let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| mode.choice(&modes))? {
         "daemon" if service.ends => {
-            return Err(node.remark("not supported: another service waits for the end of this global one"));
+            return Err(node.remark("not supported: another service waits for this global service to complete"));
         }
         _ if service.ends => "job",
         kind => kind,
@@ -60,7 +60,8 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
         (Some(policy), _) => long_restart(policy)?,
         (None, Some(word)) => short_restart(word)?,
         (None, None) if spec.text_at("type")? == Some("job") => node.with_keys(&[("mode", "never")]),
-        // Docker wouldn't restart it. But here a container is also stopped when it is unhealthy, and must come back then.
+        // Docker wouldn't restart the container. But Dray stops unhealthy containers, which must then be
+        // restarted.
         (None, None) if node.find("healthcheck.test").is_some() => node.with_keys(&[("mode", "always")]),
         (None, None) => node.with_keys(&[("mode", "onFailure")]),
     };
@@ -68,7 +69,7 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
     Ok(())
 }
 
-/// `always`, `on-failure:3`
+/// Converts the short `restart` syntax, such as `always` or `on-failure:3`.
 fn short_restart(node: &Node) -> Result<Node> {
     let modes = [
         ("no", "never"),
@@ -129,18 +130,19 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
             }
             None if text == "node.platform.os==linux" => {}
             None if text.starts_with("node.role") => {
-                cx.report.note(constraint, "left out: Dray's nodes have no roles")
+                cx.report.note(constraint, "ignored: Dray nodes have no roles")
             }
             None => cx.report.refuse(
                 constraint,
-                "not supported: give the nodes a label, and write node.labels.NAME == VALUE",
+                "not supported: label the nodes and use node.labels.NAME == VALUE instead",
             ),
         }
     }
     Ok(())
 }
 
-/// Keeps the labels that Dray takes. Most others are settings for programs that ask Docker's API, such as Traefik.
+/// Copies the labels that are valid in Dray. Most others configure tools that query the Docker API, such as
+/// Traefik.
 pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut Node) -> Result {
     let fits =
         |text: &str| text.len() <= 63 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
@@ -149,13 +151,13 @@ pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut N
     {
         let value = if node.is_null() { "" } else { node.text()? };
         if name == PROJECT_LABEL {
-            cx.report.note(node, "left out: this label holds the project's name");
+            cx.report.note(node, "ignored: this label is reserved for the project name");
         } else if fits(name) && fits(value) {
             *labels.slot(name) = node.with_text(value);
         } else {
             cx.report.note(
                 node,
-                "left out: a label and its value are up to 63 of a-z, A-Z, 0-9, '-', '_' and '.'",
+                "ignored: label keys and values must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'",
             );
         }
     }

@@ -1,8 +1,8 @@
-//! Decides which services become one workload.
+//! Groups Compose services into workloads.
 //!
-//! A volume and a network interface belong to one task. So services that share one of them become containers of the same task.
-//! Every other service is a group of its own. Groups are made of the services of all profiles: a volume would have to change
-//! its workload if that name depended on `--profile`.
+//! A volume or network interface belongs to a single task, so services that share one become containers of
+//! the same task. Every other service forms its own group. Grouping considers the services of all profiles:
+//! if workload names depended on `--profile`, a volume would have to move between workloads.
 
 use super::services::{Service, in_order};
 use super::{Context, ports};
@@ -10,7 +10,7 @@ use crate::node::{Node, Result};
 use crate::report::Report;
 use crate::{Condition, Need};
 
-/// The keys of a service that hold for its whole task.
+/// Service keys that apply to the whole task rather than to one container.
 const KEYS_OF_TASKS: [&str; 9] = [
     "restart",
     "scale",
@@ -24,13 +24,13 @@ const KEYS_OF_TASKS: [&str; 9] = [
 ];
 
 pub(super) struct Group<'a> {
-    /// The name of the workload.
+    /// Name of the workload generated for the group.
     pub(super) name: String,
-    /// Each service comes after those that it depends on.
+    /// The services of the group, in dependency order.
     pub(super) members: Vec<&'a Service<'a>>,
 }
 
-/// All groups. Each comes after those that it depends on.
+/// Partitions the services into groups, returned in dependency order.
 pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<Vec<Group<'a>>> {
     let mut sets: Vec<Vec<usize>> = Vec::new();
     for (at, service) in services.iter().enumerate() {
@@ -50,8 +50,8 @@ pub(super) fn all<'a>(cx: &Context<'_>, services: &'a [Service<'a>]) -> Result<V
     in_order(groups.collect(), Group::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|group| group.names().join("+")).collect();
         format!(
-            "services that share a volume or a network interface start together, so these would wait for each other: {}; \
-             remove one dependency",
+            "dependency cycle between services that must start together because they share a volume or network interface: {}; \
+            remove one dependency",
             names.join(" -> ")
         )
     })
@@ -62,7 +62,8 @@ fn is_tied(service: &Service<'_>, earlier: &Service<'_>) -> bool {
         || service.dependencies.iter().any(|need| need.shares_task && need.on == earlier.name)
 }
 
-/// The first service that keeps running and needs no profile, if there is such a service.
+/// Picks the primary service: the first one, preferring long-running services and then those without a
+/// profile.
 fn foremost<'a>(services: impl Iterator<Item = &'a Service<'a>>) -> Option<&'a Service<'a>> {
     services.min_by_key(|service| (service.ends, service.node.find("profiles").is_some()))
 }
@@ -72,7 +73,8 @@ impl<'a> Group<'a> {
         self.members.iter().copied().filter(|service| service.is_active)
     }
 
-    /// The service whose policies the workload gets. `None`: no member runs.
+    /// Returns the service whose policies apply to the workload, or `None` if no service in the group is
+    /// active.
     pub(super) fn main(&self) -> Option<&'a Service<'a>> {
         foremost(self.active())
     }
@@ -81,18 +83,18 @@ impl<'a> Group<'a> {
         self.active().find(|service| service.name == name)
     }
 
-    /// Whether a member runs to its end before the others start.
+    /// Whether `service` becomes an init container, which runs to completion before the others start.
     pub(super) fn is_init(&self, service: &Service<'_>) -> bool {
         service.ends && !(self.is_job() && self.names().last() == Some(&service.name))
     }
 
-    /// Whether another member starts only when this one is healthy.
+    /// Whether another service in the group waits for `service` to become healthy.
     pub(super) fn is_awaited(&self, service: &Service<'_>) -> bool {
         let mut needs = self.active().flat_map(|other| &other.dependencies);
         !service.ends && needs.any(|need| need.on == service.name && need.condition == Condition::Healthy)
     }
 
-    /// The members in the order of a manifest. A task's first container starts last.
+    /// Returns the active services in manifest order. A task's first container starts last.
     pub(super) fn containers(&self) -> Vec<&'a Service<'a>> {
         let mut all: Vec<_> = self.active().collect();
         let has_order = all.iter().any(|service| self.is_awaited(service));
@@ -102,7 +104,7 @@ impl<'a> Group<'a> {
         all
     }
 
-    /// What the members wait for outside of the group.
+    /// Returns the group's dependencies on other workloads.
     pub(super) fn needs(&self, groups: &[Group<'_>]) -> Vec<Need> {
         let outside = self
             .active()
@@ -118,24 +120,25 @@ impl<'a> Group<'a> {
         needs.collect()
     }
 
-    /// Reports what the members lose by being one workload with this spec.
+    /// Reports the settings that are ignored or unsupported because the group's services share one workload
+    /// spec.
     pub(super) fn check(&self, main: &Service<'_>, spec: &Node, report: &mut Report) {
         let replicas = spec.find("replicas").or(spec.find("job.completions"));
         if replicas.is_some_and(|replicas| replicas.number().is_ok_and(|count| count > 1)) {
             for mount in
                 self.active().flat_map(|service| &service.mounts).filter(|mount| mount.is_named_volume())
             {
-                report.refuse(mount.node, "not supported: replicas can't share a volume. Write only the path in the container to give \
-                    each replica its own, or name a shared directory of the nodes (docs/data.md)");
+                report.refuse(mount.node, "not supported: replicas cannot share a volume; specify only the container path to give \
+                each replica its own, or mount a shared host directory (see docs/data.md)");
             }
         }
         for service in self.active().filter(|service| service.name != main.name) {
             report.note(service.node, format!(
-                "runs as a container of workload/{}, because they share a volume or a namespace. The containers have one \
-                 address, so they can't listen on the same port", self.name));
+                "runs as a container of workload/{} because they share a volume or namespace; the containers share one IP \
+                address and cannot listen on the same port", self.name));
             for key in KEYS_OF_TASKS.iter().filter(|_| !service.ends) {
                 if let Some(own) = service.node.find(key).filter(|own| Some(*own) != main.node.find(key)) {
-                    report.note(own, format!("left out: what {} says holds for the whole task", main.name));
+                    report.note(own, format!("ignored: the setting of service {} applies to the whole task", main.name));
                 }
             }
         }
@@ -152,7 +155,7 @@ impl<'a> Group<'a> {
             for need in inside {
                 let both = format!("{} and {} are containers of one task", service.name, need.on);
                 if service.ends {
-                    report.refuse(need.node, format!("not supported: {both}, because they share a volume or a namespace, and the one that ends must run first"));
+                    report.refuse(need.node, format!("not supported: {both} because they share a volume or namespace, so the one that runs to completion must start first"));
                 }
             }
         }

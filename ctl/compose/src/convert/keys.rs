@@ -1,12 +1,12 @@
-//! All keys of the Compose specification, and what becomes of them. `docs/compose.md` has the same lists.
+//! Every key of the Compose specification and how it is handled. `docs/compose.md` has the same lists.
 //!
-//! A key is *left out*, with a note, if programs do the same work without it. It is *refused* if they would lose data, a
-//! protection, or something that they need.
+//! A key is *ignored*, with a warning, if applications behave the same without it. It is *rejected* if they
+//! would lose data, a security protection or a required feature.
 
 use crate::node::{Node, Result, Value, meant};
 use crate::report::Report;
 
-/// The keys that are converted, or that mean nothing for what runs. `*` stands for each item, or for each name.
+/// Keys that are converted or have no runtime effect, by section. `*` matches any list item or name.
 const TAKEN: &[(&str, &str)] = &[
     ("", "version name services networks volumes secrets configs"),
     ("networks.*", "name driver external internal attachable labels enable_ipv4"),
@@ -45,30 +45,30 @@ const TAKEN: &[(&str, &str)] = &[
     ("service.deploy.placement", "constraints"),
 ];
 
-/// Where keys stand, the keys, and the reason.
+/// Rows of section, space-separated keys, and the reason shown to the user.
 type Reasons = &'static [(&'static str, &'static str, &'static str)];
 
 const LEFT_OUT: Reasons = &[
     (
         "networks.*",
         "ipam driver_opts enable_ipv6",
-        "all tasks have IPv4 addresses of the cluster's one network",
+        "all tasks get IPv4 addresses from the single cluster network",
     ),
-    ("service", "logging", "Dray keeps the logs itself; read them with `clusterctl logs`"),
-    ("service", "platform", "images are pulled for the processor of the nodes"),
-    ("service", "dns dns_opt dns_search domainname", "tasks ask the resolvers of their node"),
+    ("service", "logging", "Dray stores container logs itself; view them with `clusterctl logs`"),
+    ("service", "platform", "images are pulled for the nodes' CPU architecture"),
+    ("service", "dns dns_opt dns_search domainname", "tasks use their node's DNS resolvers"),
     (
         "service",
         "develop annotations label_file pull_refresh_after isolation",
-        "only Docker's own tools read it",
+        "used only by Docker's own tools",
     ),
     (
         "service",
         "cpu_count cpu_percent cpu_period cpu_quota cpu_shares cpuset mem_swappiness memswap_limit \
          oom_kill_disable oom_score_adj storage_opt",
-        "the limits that Dray has are `cpus`, `mem_limit`, `pids_limit` and `blkio_config`",
+        "the supported limits are `cpus`, `mem_limit`, `pids_limit` and `blkio_config`",
     ),
-    ("service.blkio_config", "weight weight_device", "only rates can be limited"),
+    ("service.blkio_config", "weight weight_device", "only I/O rate limits are supported"),
     (
         "service.ulimits",
         "as core cpu data fsize locks memlock msgqueue nice nproc rss rtprio rttime sigpending stack",
@@ -77,60 +77,60 @@ const LEFT_OUT: Reasons = &[
     (
         "service.build",
         "cache_from cache_to extra_hosts isolation labels network no_cache platforms provenance pull sbom shm_size tags ulimits",
-        "the image is built without it",
+        "the image is built without this option",
     ),
-    ("service.depends_on.*", "restart", "a service isn't restarted when another one is updated"),
+    ("service.depends_on.*", "restart", "a service is not restarted when a dependency is updated"),
     (
         "service.networks.*",
         "driver_opts gw_priority interface_name priority",
         "a task has one network interface",
     ),
     ("service.volumes.*.tmpfs", "mode", "only the size of a tmpfs can be set"),
-    ("service.deploy", "endpoint_mode", "a service's name means one address for all its tasks"),
-    ("service.deploy", "rollback_config", "a rollback goes as `update_config` says"),
-    ("service.deploy.update_config", "max_failure_ratio", "an update has failed when one task has"),
-    ("service.deploy.restart_policy", "window", "each restart counts"),
+    ("service.deploy", "endpoint_mode", "a service name resolves to one service IP for all its tasks"),
+    ("service.deploy", "rollback_config", "rollbacks use `update_config`"),
+    ("service.deploy.update_config", "max_failure_ratio", "an update fails as soon as one task fails"),
+    ("service.deploy.restart_policy", "window", "every restart counts toward `max_attempts`"),
     (
         "service.deploy.placement",
         "preferences max_replicas_per_node",
-        "Dray spreads tasks over the nodes by itself",
+        "Dray spreads tasks across nodes automatically",
     ),
 ];
 
-const NO_DEVICES: &str = "containers get no devices of their node, because they couldn't move with them";
-const OWN_ADDRESS: &str = "the cluster chooses addresses; reach the service by its name";
-const NO_PLUGINS: &str = "Dray has neither Docker's API nor its plugins";
+const NO_DEVICES: &str = "host devices cannot be migrated with a container";
+const OWN_ADDRESS: &str = "addresses are assigned by the cluster; connect to the service by name";
+const NO_PLUGINS: &str = "Dray has no Docker API or Docker plugins";
 
 const REFUSED: Reasons = &[
     ("", "models", NO_PLUGINS),
     (
         "volumes.*",
         "driver_opts",
-        "mount the file system on the nodes, and name its absolute path in the service",
+        "mount the file system on the nodes and bind-mount its absolute path in the service",
     ),
     ("secrets.*", "driver driver_opts template_driver", NO_PLUGINS),
     ("configs.*", "template_driver", NO_PLUGINS),
-    ("service", "privileged", "no container has power over its node; `cap_add` gives single capabilities"),
+    ("service", "privileged", "containers cannot be privileged; add single capabilities with `cap_add`"),
     ("service", "devices device_cgroup_rules gpus", NO_DEVICES),
     ("service", "cgroup cgroup_parent userns_mode uts", "each task has its own namespaces and cgroup"),
     ("service", "cpu_rt_period cpu_rt_runtime", "Dray has no real-time scheduling"),
     ("service", "credential_spec models provider runtime use_api_socket", NO_PLUGINS),
-    ("service", "group_add", "write `user: UID:GID`, or add the user to the group in the image"),
+    ("service", "group_add", "set `user: UID:GID`, or add the user to the group in the image"),
     ("service", "mac_address", OWN_ADDRESS),
-    ("service", "post_start pre_stop", "Dray has no hooks; run the command in the entrypoint"),
+    ("service", "post_start pre_stop", "Dray has no lifecycle hooks; run the command in the entrypoint"),
     (
         "service.build",
         "additional_contexts entitlements privileged secrets ssh",
-        "build the image yourself, and name it with `image`",
+        "build the image separately and reference it with `image`",
     ),
     ("service.networks.*", "ipv4_address ipv6_address link_local_ips mac_address", OWN_ADDRESS),
     ("service.volumes.*", "image", "copy the files into the service's own image"),
-    ("service.volumes.*.bind", "propagation recursive", "a container sees no further mounts of its node"),
+    ("service.volumes.*.bind", "propagation recursive", "host submounts are not visible in containers"),
     ("service.volumes.*.volume", "subpath", "a volume is mounted as a whole; use one for each directory"),
     ("service.deploy.resources.reservations", "devices generic_resources", NO_DEVICES),
 ];
 
-/// Checks everything but the services.
+/// Validates the keys of every top-level section except `services`.
 pub(super) fn check_project(root: &Node, report: &mut Report) -> Result {
     check(root, "", report);
     for (section, usual) in [("networks", &["bridge", "overlay"][..]), ("volumes", &["local"])] {
@@ -139,7 +139,7 @@ pub(super) fn check_project(root: &Node, report: &mut Report) -> Result {
             if !usual.contains(&driver.text()?) {
                 report.refuse(
                     driver,
-                    format!("not supported: Dray has one kind of {section}; leave the driver out"),
+                    format!("not supported: custom drivers for {section}; remove `driver`"),
                 );
             }
         }
@@ -170,7 +170,7 @@ fn check(node: &Node, section: &str, report: &mut Report) {
     }
 }
 
-/// Reports a key that isn't converted.
+/// Reports a key that isn't converted as ignored, unsupported or unknown.
 fn judge(section: &str, key: &str, value: &Node, report: &mut Report) {
     let rows = |table: Reasons| table.iter().filter(move |(known, ..)| *known == section);
     let reason = |table| rows(table).find(|(_, keys, _)| has(keys, key)).map(|(.., reason)| reason);

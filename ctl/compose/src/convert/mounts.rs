@@ -1,4 +1,5 @@
-//! Converts `volumes` and `tmpfs`. Tasks don't run where the Compose file lies, so what a bind mount becomes depends on its source.
+//! Converts `volumes` and `tmpfs`. Tasks don't run on the machine that has the Compose file, so a bind mount
+//! is converted according to its source.
 
 use super::container::build_context;
 use super::{Context, Service, carry, copies, is_external, legal, units};
@@ -6,10 +7,10 @@ use crate::node::{Node, Result};
 use crate::read::merge;
 use std::path::{Path, PathBuf};
 
-/// What a volume without a stated size counts for in a node's disk capacity.
+/// Node disk space reserved for a volume that has no explicit size.
 const DEFAULT_RESERVE: &str = "256Mi";
 
-/// One entry of `volumes`.
+/// One entry of a service's `volumes`.
 #[derive(Clone)]
 pub(super) struct Mount<'a> {
     pub(super) node: &'a Node,
@@ -20,23 +21,22 @@ pub(super) struct Mount<'a> {
 
 #[derive(Clone, PartialEq)]
 enum Source<'a> {
-    /// A volume of the top-level `volumes`.
+    /// A volume defined in the top-level `volumes`.
     Named(&'a str),
-    /// A volume without a name.
     Anonymous,
-    /// A directory of the project that is missing or empty. It is meant for data, and becomes a volume.
+    /// A missing or empty project directory. Assumed to be a data directory and converted to a volume.
     Empty(PathBuf),
-    /// A file or a directory of the project. It is copied.
+    /// A project file or directory, which is copied into a Config or Secret.
     Files(PathBuf),
-    /// The directory from which the image is built.
+    /// The image's build context directory.
     BuildContext,
-    /// An absolute path outside of the project. It means a directory of the node.
+    /// An absolute path outside the project, treated as a host path on the node.
     OfNode(PathBuf),
     Tmpfs,
 }
 
 impl Mount<'_> {
-    /// Whether all replicas would have the same volume under Docker.
+    /// Whether Docker would share this volume between all replicas.
     pub(super) fn is_named_volume(&self) -> bool {
         matches!(self.source, Source::Named(_) | Source::Empty(_))
     }
@@ -57,7 +57,7 @@ impl Mount<'_> {
     }
 }
 
-/// The mounts that a service lists itself.
+/// Parses the service's own `volumes`, excluding `volumes_from`.
 pub(super) fn of(service: &Node) -> Result<Vec<Mount<'_>>> {
     let mount = |node| {
         let source = source(node, service)?;
@@ -71,7 +71,7 @@ pub(super) fn of(service: &Node) -> Result<Vec<Mount<'_>>> {
     service.items_at("volumes")?.iter().map(mount).collect()
 }
 
-/// The mounts that a service gets by `volumes_from`.
+/// Returns the mounts that a service inherits through `volumes_from`.
 pub(super) fn borrowed<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result<Vec<Mount<'a>>> {
     let mut found = Vec::new();
     for from in service.node.items_at("volumes_from")? {
@@ -79,7 +79,7 @@ pub(super) fn borrowed<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Result
         let theirs = all.iter().filter(|other| other.name == name).flat_map(|other| &other.mounts);
         if theirs.clone().next().is_none() {
             return Err(from.remark(format!(
-                "no service {name:?} lists `volumes`; those that only an image names can't be shared"
+                "service {name:?} not found or has no `volumes`; volumes declared only by an image cannot be shared"
             )));
         }
         let free = theirs.filter(|mount| service.mounts.iter().all(|own| own.target != mount.target));
@@ -95,7 +95,7 @@ fn source<'a>(mount: &'a Node, service: &Node) -> Result<Source<'a>> {
         ("volume", None | Some("")) => Ok(Source::Anonymous),
         ("volume", Some(name)) => Ok(Source::Named(name)),
         ("bind", _) => bound(mount.required("source")?, service),
-        _ => Err(kind.remark("not supported: write volume, bind or tmpfs")),
+        _ => Err(kind.remark("not supported: the mount type must be volume, bind or tmpfs")),
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             Source::OfNode(path) => of_node(cx, mount, &path.to_string_lossy(), to),
             Source::Tmpfs => add_tmpfs(mount.node, to),
             Source::BuildContext => {
-                cx.report.note(mount.node, "left out: the container has the files that its image has copied from there. After a change, apply with --build");
+                cx.report.note(mount.node, "ignored: the container uses the files copied into its image from this build context; after a change, apply with --build");
                 Ok(())
             }
         };
@@ -140,11 +140,11 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     if mount.source == Source::Anonymous
         && (around.clone().next().is_some() || mount.target.ends_with("/node_modules"))
     {
-        cx.report.note(node, "left out: an empty volume would hide the files that are there");
+        cx.report.note(node, "ignored: an empty volume would hide the existing files at this path");
         return Ok(());
     }
     if let Some(outer) = around.find(|outer| outer.is_volume()) {
-        return Err(node.remark(format!("not supported: a volume can't lie in another one. Without this line, the volume at {} keeps these files", outer.target)));
+        return Err(node.remark(format!("not supported: nested volumes; remove this entry to store these files in the volume at {}", outer.target)));
     }
     let (name, definition) = match &mount.source {
         Source::Named(name) => (legal(name), cx.defined("volumes", name, node)?),
@@ -155,13 +155,14 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
         ),
     };
     if is_external(definition)? {
-        return Err(definition.remark("not supported: the service would begin with an empty volume instead of the external one. Remove `external`, and copy the data in with `clusterctl cp`"));
+        return Err(definition.remark("not supported: external volumes, because the service would start with an empty one; remove `external` and copy the data in with `clusterctl cp`"));
     }
     let mut volume = node.with_keys(&[("name", &name), ("mountPath", mount.target)]);
     if !matches!(mount.source, Source::Empty(_)) && !node.is_on("volume.nocopy")? {
         volume.set("fromImage", node.with_plain(true));
     }
-    // Docker sets no disk space aside for a volume. A size that the user states is reserved, as in a manifest.
+    // Docker reserves no disk space for a volume, so reserve little. An explicit size is reserved in full, as
+    // in a manifest.
     if definition.find("x-dray.size").is_none() {
         volume.set("reserve", node.with_text(DEFAULT_RESERVE));
     }
@@ -175,14 +176,15 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     Ok(())
 }
 
-/// The name of the volume that stands for a directory. The name is the same wherever the project lies.
+/// Returns the name of the volume that replaces a bind-mounted directory. The name doesn't depend on the
+/// project's location.
 fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
     let source = mount.node.required("source")?;
     let names_a_file =
         |path: &Path| path.extension().is_some_and(|ending| ending != "d") || path.ends_with(".env");
     if !path.exists() && names_a_file(path) && names_a_file(Path::new(mount.target)) {
         return Err(
-            source.remark(format!("there is no {}; make this file, or an empty directory", source.text()?))
+            source.remark(format!("{} not found; create the file or an empty directory", source.text()?))
         );
     }
     let relative = path.strip_prefix(&source.place.file.dir).unwrap_or(Path::new(source.text()?));
@@ -192,24 +194,24 @@ fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
 fn of_node(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node) -> Result {
     let node = mount.node;
     if matches!(path, "/etc/localtime" | "/etc/timezone") {
-        cx.report.note(node, "left out: set the variable TZ for a time zone");
+        cx.report.note(node, "ignored: set the time zone with the TZ environment variable");
         return Ok(());
     }
     if path.ends_with(".sock") {
         return Err(node
-            .remark("not supported: containers reach no sockets of their node, and Dray has no Docker API"));
+            .remark("not supported: host sockets cannot be mounted, and Dray has no Docker API"));
     }
     if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| Path::new(path).starts_with(dir)) {
         return Err(
-            node.remark("not supported: containers don't see the /, /proc, /sys and /dev of their node")
+            node.remark("not supported: the host's /, /proc, /sys and /dev cannot be mounted")
         );
     }
     if Path::new(path).is_file() {
-        return Err(node.remark("not supported: nodes offer only directories. List the file in `configs` or `secrets` to give the service a copy"));
+        return Err(node.remark("not supported: only host directories can be mounted; list the file in `configs` or `secrets` to give the service a copy"));
     }
     let offer = format!("host_paths = [\"{path}{}\"]", if mount.read_only { "" } else { ":rw" });
     cx.report
-        .note(node, format!("the task waits for a node whose node-agent.toml has {offer} (docs/data.md)"));
+        .note(node, format!("requires a node with {offer} in node-agent.toml (see docs/data.md)"));
     let mut wanted = node.with_keys(&[("path", path), ("mountPath", mount.target)]);
     wanted.set("readOnly", node.with_plain(mount.read_only));
     to.push("hostPaths", wanted);
@@ -224,7 +226,7 @@ pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
         for option in options.split(',').filter(|option| *option != "rw") {
             match option.strip_prefix("size=") {
                 Some(size) => long.set("tmpfs.size", item.with_text(size)),
-                None => cx.report.note(item, "options are left out: only the size of a tmpfs can be set"),
+                None => cx.report.note(item, "options ignored: only the size of a tmpfs can be set"),
             }
         }
         add_tmpfs(&long, to)?;

@@ -1,5 +1,5 @@
-//! Converts networks. A cluster has one network, so those of a project become rules: who may connect (`allowFrom`), who reaches the
-//! outside (`egress`), and what names mean (`hostAliases`).
+//! Converts Compose networks. A cluster has a single network, so a project's networks become ingress rules
+//! (`allowFrom`), egress rules (`egress`) and DNS aliases (`hostAliases`).
 
 use super::{Context, Group, Service, is_external, legal};
 use crate::node::{Node, Result};
@@ -24,14 +24,15 @@ pub(super) fn connect(
         is_sealed &= definition.is_on("internal")?;
         if is_external(definition)? {
             is_open = true;
-            cx.report.note(definition, "every task of the cluster may connect to the services of an external network. Other projects reach them as PROJECT-SERVICE");
+            cx.report.note(definition, "services on an external network accept connections from every task in the cluster; other projects reach them as PROJECT-SERVICE");
         }
     }
     let peers = name_peers(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
     if !is_open {
         spec.set("allowFrom", spec.with_texts(peers));
     }
-    // Under Docker a service is reached before it is healthy, and some need each other in order to become healthy.
+    // In Docker a service is reachable before it is healthy, and some services need each other to become
+    // healthy.
     spec.set("unreadyFallback", spec.with_plain(true));
     if is_sealed {
         spec.set("egress", spec.with_text("none"));
@@ -43,7 +44,7 @@ pub(super) fn connect(
     Ok(())
 }
 
-/// The networks that a service joins, and what it says about each.
+/// Returns the networks that a service joins, each with the service's settings for it.
 fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     let mode = service.node.text_at("network_mode").unwrap_or_default().unwrap_or_default();
     match service.node.entries_at("networks").unwrap_or_default() {
@@ -53,7 +54,7 @@ fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     }
 }
 
-/// Adds the names of all services in these networks to `hostAliases`, and returns their workloads.
+/// Adds every service on the `own` networks to `hostAliases`, and returns the names of their workloads.
 fn name_peers<'g>(
     own: &BTreeSet<&str>,
     groups: &'g [Group<'_>],
@@ -66,7 +67,7 @@ fn name_peers<'g>(
         let shared = networks(service).into_iter().filter(|(name, _)| own.contains(name));
         peers.extend(shared.map(|(_, joined)| (group.name.as_str(), service, joined)));
     }
-    // If two services have the same alias, one that runs gets it.
+    // If two services have the same alias, an active one wins.
     peers.sort_by_key(|(_, service, _)| service.is_active);
     for (workload, service, joined) in &peers {
         let names = ["container_name", "hostname"].into_iter().filter_map(|key| service.node.find(key));
@@ -75,14 +76,14 @@ fn name_peers<'g>(
         }
         add_host(spec, service.name, service.node.with_text(*workload));
     }
-    // No alias hides the name of a service that runs.
+    // An alias never shadows the name of an active service.
     for (workload, service, _) in peers.iter().filter(|(_, service, _)| service.is_active) {
         add_host(spec, service.name, service.node.with_text(*workload));
     }
     Ok(peers.iter().map(|(workload, ..)| *workload).collect())
 }
 
-/// Reads a link, written as `NAME[:ALIAS]`.
+/// Converts `links` and `external_links`, each written as `NAME[:ALIAS]`, to host aliases.
 fn links(service: &Service<'_>, groups: &[Group<'_>], spec: &mut Node) -> Result {
     for link in service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?) {
         let (name, alias) = link.text()?.split_once(':').unwrap_or((link.text()?, link.text()?));
@@ -95,15 +96,15 @@ fn links(service: &Service<'_>, groups: &[Group<'_>], spec: &mut Node) -> Result
 fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     if let Some(hostname) = service.node.find("hostname") {
         cx.report
-            .note(hostname, "the service is reached by this name, but its own host name is that of its task");
+            .note(hostname, "used only as a DNS alias; the container's hostname is the task name");
     }
     for (name, node) in service.node.entries_at("extra_hosts")? {
         match node.text()?.trim_matches(['[', ']']).parse() {
             Ok(IpAddr::V4(address)) => add_host(spec, name, node.with_text(address.to_string())),
-            Ok(IpAddr::V6(_)) => cx.report.note(node, "left out: tasks have no IPv6"),
+            Ok(IpAddr::V6(_)) => cx.report.note(node, "ignored: IPv6 is not supported"),
             Err(_) if node.text()? == "host-gateway" => cx.report.note(
                 node,
-                "left out: a task has no fixed node; write the address of the machine that you mean",
+                "ignored: tasks have no fixed node; specify the host's IP address instead",
             ),
             Err(_) => cx.report.refuse(node, "expected an IP address"),
         }

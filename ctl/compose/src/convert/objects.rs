@@ -1,4 +1,5 @@
-//! Converts `secrets`, `configs` and the variables of a service, and makes the Secrets and Configs for them.
+//! Converts a service's `secrets`, `configs` and environment, and generates the Secrets and Configs that back
+//! them.
 
 use super::{Context, Service, carry, document, is_external, legal, units};
 use crate::node::{Node, Result, Value};
@@ -6,7 +7,7 @@ use crate::read::{self, dotenv};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
 
-/// How much a Secret or a Config holds.
+/// Maximum size of a Secret or Config.
 pub(super) const BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,7 +17,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// The field by which a container names an object of this kind.
+    /// The manifest field with which a container references an object of this kind.
     pub(super) fn field(self) -> &'static str {
         match self {
             Kind::Secret => "secret",
@@ -26,17 +27,17 @@ impl Kind {
 }
 
 impl Context<'_> {
-    /// Warns if a file that goes to the cluster isn't the project's own.
+    /// Warns if a file that will be uploaded to the cluster is outside the project directory.
     pub(super) fn note_foreign(&mut self, path: &std::path::Path, origin: &Node) {
         if let Some(real) = path.canonicalize().ok().filter(|real| !real.starts_with(&self.merged.dir)) {
             self.report.note(
                 origin,
-                format!("gives the container {}, which is outside of the project", real.display()),
+                format!("exposes {} to the container, which is outside the project directory", real.display()),
             );
         }
     }
 
-    /// Adds a key to an object, which is made if it is new. Returns `NAME/KEY`.
+    /// Adds a key to a Secret or Config, creating the object if needed. Returns `NAME/KEY`.
     pub(super) fn store(
         &mut self,
         (kind, name): (Kind, &str),
@@ -55,14 +56,14 @@ impl Context<'_> {
         let slot = object.slot(section).slot(key);
         if !slot.is_null() && *slot != value {
             return Err(origin
-                .remark(format!("would get the same name as {}: {word} {name}; rename one", slot.place)));
+                .remark(format!("name conflicts with {}: both become {word} {name}; rename one", slot.place)));
         }
         *slot = value;
         Ok(format!("{name}/{key}"))
     }
 }
 
-/// A key that an object can have. A name that must be changed for that ends in a checksum.
+/// Converts a name to a valid Secret or Config key. A name that has to be altered gets a checksum suffix.
 pub(super) fn key_for(name: &str) -> String {
     let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     if name.chars().all(fits) {
@@ -96,7 +97,7 @@ pub(super) fn granted(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
     Ok(())
 }
 
-/// Makes the object for a definition, unless it is external. Returns `NAME/KEY`.
+/// Generates the Secret or Config for a top-level definition, unless it is external. Returns `NAME/KEY`.
 fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Result<String> {
     if is_external(definition)? {
         let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
@@ -109,7 +110,7 @@ fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Re
         }
         [None, Some(variable), None] => {
             let unset = variable.remark(format!(
-                "the variable {} isn't set; set it in the environment or in .env",
+                "variable {} is not set; set it in the environment or in .env",
                 variable.text()?
             ));
             cx.merged.variables.get(variable.text()?).ok_or(unset)?.clone().into()
@@ -117,14 +118,15 @@ fn object(cx: &mut Context<'_>, kind: Kind, name: &str, definition: &Node) -> Re
         [None, None, Some(content)] => content.text()?.into(),
         _ => {
             return Err(
-                definition.remark("needs exactly one of `file`, `environment`, `content` and `external`")
+                definition.remark("exactly one of `file`, `environment`, `content` and `external` is required")
             );
         }
     };
     cx.store((kind, &cx.name_of(name)), &key_for(name), bytes, definition)
 }
 
-/// Converts `env_file` and `environment`. Values that look secret go to a Secret, so that the workload doesn't show them.
+/// Converts `env_file` and `environment`. Values that look sensitive go into a Secret so that the workload
+/// spec doesn't expose them.
 pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut variables = from_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());

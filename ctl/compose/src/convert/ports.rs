@@ -1,4 +1,5 @@
-//! Converts `ports`. A published port is open on every address of every node, so a port that was meant for one address is never published.
+//! Converts `ports`. A published port listens on every address of every node, so a port bound to a specific
+//! host address is never published.
 
 use super::{Context, Group, Service, legal};
 use crate::node::{Node, Result};
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-/// The most ports that one range may have.
+/// Maximum number of ports in a port range.
 const RANGE_MAX: usize = 1024;
 
 pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
@@ -16,7 +17,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
         let found = one(written, cx.report);
         ports.extend(cx.report.keep(found).unwrap_or_default());
     }
-    // Of two entries for the same port, the one that publishes it is kept.
+    // If two entries have the same port, keep the one that publishes it.
     ports.sort_by_key(|port| port.find("publish").is_none());
     for port in ports {
         let is_same =
@@ -25,7 +26,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
             (None, _) => to.push("ports", port),
             (Some(first), Some(publish)) if first.find("publish") != Some(publish) => cx.report.refuse(
                 &port,
-                format!("not supported: a port is published once, and {} publishes this one", first.place),
+                format!("not supported: a port can be published only once, and {} already does", first.place),
             ),
             (Some(_), _) => {}
         }
@@ -33,7 +34,7 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
     Ok(())
 }
 
-/// Refuses containers of one task that say that they listen on the same port.
+/// Rejects containers of the same task that declare the same port.
 pub(super) fn check_shared(group: &Group<'_>, report: &mut Report) {
     let mut listeners = BTreeMap::new();
     for service in group.active().filter(|service| !service.ends) {
@@ -43,8 +44,8 @@ pub(super) fn check_shared(group: &Group<'_>, report: &mut Report) {
             let first = *listeners.entry((number, is_udp)).or_insert(service.name);
             if first != service.name {
                 report.refuse(port, format!(
-                    "not supported: {first} listens on port {number}, too, and both have one address because they share a \
-                     volume or a namespace"));
+                    "not supported: {first} also listens on port {number}, and both have the same IP address because they share a \
+                    volume or namespace"));
             }
         }
     }
@@ -54,7 +55,7 @@ fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
     let targets = range(written.required("target")?)?;
     let mut published = published(written, report)?;
     if published.as_ref().is_some_and(|published| targets.len() > 1 && published.len() != targets.len()) {
-        return Err(written.remark("the two ranges have different lengths"));
+        return Err(written.remark("the host and container port ranges must have the same length"));
     }
     let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
     let is_udp = written.with_text(protocol).choice(&[("tcp", false), ("udp", true)])?;
@@ -76,22 +77,22 @@ fn one(written: &Node, report: &mut Report) -> Result<Vec<Node>> {
     Ok(ports.collect())
 }
 
-/// The ports of the nodes, if there are to be any.
+/// Returns the node ports to publish, or `None` if the entry is not published.
 fn published(written: &Node, report: &mut Report) -> Result<Option<RangeInclusive<u16>>> {
     let address = written.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
     let address: IpAddr =
-        address.parse().map_err(|_| written.remark(format!("{address:?} is no IP address")))?;
+        address.parse().map_err(|_| written.remark(format!("invalid IP address {address:?}")))?;
     let why = match written.find("published").map(range).transpose()?.filter(|ports| *ports.start() > 0) {
-        _ if address.is_loopback() => "it would be open to the whole network, not only to localhost",
+        _ if address.is_loopback() => "the port would be exposed to the whole network, not just localhost",
         _ if !address.is_unspecified() => {
-            return Err(written.remark("not supported: a published port is open on all addresses of all nodes; leave the address out if that is fine"));
+            return Err(written.remark("not supported: ports are published on all addresses of all nodes; remove the host IP to accept this"));
         }
-        None => "Dray chooses no port by chance",
+        None => "Dray does not assign random host ports",
         Some(ports) => return Ok(Some(ports)),
     };
     report.note(
         written,
-        format!("not published: {why}. `clusterctl port-forward` brings it to your own machine"),
+        format!("not published: {why}; use `clusterctl port-forward` to reach it from this machine"),
     );
     Ok(None)
 }

@@ -1,4 +1,4 @@
-//! The services of a project: which of them run, and in which order.
+//! Determines which services of a project are active, and sorts them in dependency order.
 
 use super::mounts::{self, Mount};
 use super::{Context, keys};
@@ -8,21 +8,22 @@ use crate::node::{Node, Result, meant};
 pub(super) struct Service<'a> {
     pub(super) name: &'a str,
     pub(super) node: &'a Node,
-    /// Whether the chosen profiles let it run.
+    /// Whether the selected profiles enable the service.
     pub(super) is_active: bool,
-    /// Whether another service waits for its end.
+    /// Whether another service waits for this one to complete.
     pub(super) ends: bool,
     pub(super) dependencies: Vec<Dependency<'a>>,
     pub(super) mounts: Vec<Mount<'a>>,
 }
 
-/// One service names another one.
+/// A reference from one service to another, through `depends_on`, `links`, `volumes_from`, `network_mode` or
+/// `pid`.
 pub(super) struct Dependency<'a> {
     pub(super) on: &'a str,
     pub(super) node: &'a Node,
     pub(super) condition: Condition,
     pub(super) required: bool,
-    /// Whether both use the same network interface or see the same processes.
+    /// Whether the two services share a network or PID namespace.
     pub(super) shares_task: bool,
 }
 
@@ -32,7 +33,7 @@ const CONDITIONS: [(&str, Condition); 3] = [
     ("service_completed_successfully", Condition::Completed),
 ];
 
-/// The services of all profiles. Each comes after those that it depends on.
+/// Returns the services of all profiles, in dependency order.
 pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
     let root = &cx.merged.root;
     let written = root.entries_at("services")?.iter();
@@ -45,7 +46,7 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
     }
     let mut services = in_order(services, Service::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|service| service.name).collect();
-        format!("the services wait for each other in a cycle: {}", names.join(" -> "))
+        format!("dependency cycle between services: {}", names.join(" -> "))
     })?;
     for at in 0..services.len() {
         let mut all = services.iter().flat_map(|service| &service.dependencies);
@@ -58,13 +59,13 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
 }
 
 impl<'a> Service<'a> {
-    /// Where this service names another one that it waits for.
+    /// Returns the YAML node that declares this service's dependency on `other`, if any.
     pub(super) fn dependency_on(&self, other: &Service<'a>) -> Option<&'a Node> {
         self.dependencies.iter().find(|need| need.on == other.name).map(|need| need.node)
     }
 }
 
-/// Sorts items so that each comes after those that it waits for. `describe` makes the message for a cycle.
+/// Sorts items topologically, dependencies first. `describe` builds the error message for a cycle.
 pub(super) fn in_order<'n, T>(
     mut left: Vec<T>,
     waits_for: impl Fn(&T, &T) -> Option<&'n Node>,
@@ -74,7 +75,7 @@ pub(super) fn in_order<'n, T>(
     while !left.is_empty() {
         let awaited =
             |at: usize| (0..left.len()).find_map(|next| Some((next, waits_for(&left[at], &left[next])?)));
-        // The way from the first item ends at one that waits for nothing, or meets itself.
+        // Follow dependencies from the first item until reaching one that has none, or a cycle.
         let (mut way, mut at) = (Vec::new(), 0);
         while let Some((next, node)) = awaited(at) {
             way.push(at);
@@ -121,7 +122,7 @@ fn check_profiles(cx: &Context<'_>, services: &[Service<'_>]) -> Result {
     }
     match services.iter().any(|service| service.is_active) {
         true => Ok(()),
-        false => Err(node.remark("no service would run; add one, or choose some with --profile")),
+        false => Err(node.remark("no services are active; add one, or select a profile with --profile")),
     }
 }
 
@@ -154,11 +155,11 @@ fn check_dependency(
 ) -> Result {
     match services.iter().find(|other| other.name == *on) {
         None => Err(node.remark(format!(
-            "there is no service {on:?}{}",
+            "service {on:?} not found{}",
             meant(on, services.iter().map(|other| other.name))
         ))),
         Some(other) if *required && !other.is_active => {
-            Err(node.remark(format!("{on} runs only with --profile {}", profiles(other.node)?.join(" or "))))
+            Err(node.remark(format!("service {on} requires --profile {}", profiles(other.node)?.join(" or "))))
         }
         Some(_) => Ok(()),
     }

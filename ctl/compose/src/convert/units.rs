@@ -1,9 +1,9 @@
-//! Converts single values from the way Compose writes them to the way manifests do.
+//! Converts scalar values from Compose syntax to manifest syntax.
 
 use crate::node::{Node, Result, Value};
 use std::time::Duration;
 
-/// Converts a value. Null means that the field is left out.
+/// Converts one Compose value to a manifest value. A null result omits the field.
 pub(super) type Unit = fn(&Node) -> Result<Node>;
 
 pub(super) fn text(node: &Node) -> Result<Node> {
@@ -21,7 +21,7 @@ pub(super) fn number(node: &Node) -> Result<Node> {
     Ok(node.with_plain(node.number()?))
 }
 
-/// A number of which 0 and -1 mean that there is no limit.
+/// Converts a numeric limit, where 0 and -1 mean unlimited.
 pub(super) fn limit(node: &Node) -> Result<Node> {
     if matches!(node.text()?, "0" | "-1") { Ok(node.with(Value::Null)) } else { number(node) }
 }
@@ -31,23 +31,23 @@ pub(super) fn time(node: &Node) -> Result<Node> {
 }
 
 pub(super) fn duration(node: &Node) -> Result<Duration> {
-    humantime::parse_duration(node.text()?).map_err(|_| node.remark("expected a time such as 10s or 1m30s"))
+    humantime::parse_duration(node.text()?).map_err(|_| node.remark("expected a duration such as 10s or 1m30s"))
 }
 
 pub(super) fn with_time(node: &Node, time: Duration) -> Node {
     node.with_text(humantime::format_duration(time).to_string())
 }
 
-/// `0.5` becomes `500m`.
+/// Converts a CPU count to millicores: `0.5` becomes `500m`.
 pub(super) fn cpus(node: &Node) -> Result<Node> {
     match scaled(node.text()?, 1000.0) {
-        None => Err(node.remark("expected a number of processors such as 0.5")),
+        None => Err(node.remark("expected a number of CPUs such as 0.5")),
         Some(0) => Ok(node.with(Value::Null)),
         Some(millis) => Ok(node.with_text(format!("{millis}m"))),
     }
 }
 
-/// `1.5g` becomes `1536Mi`. All of Docker's units are powers of 1024.
+/// Converts a size: `1.5g` becomes `1536Mi`. All of Docker's units are powers of 1024.
 pub(super) fn bytes(node: &Node) -> Result<Node> {
     let text = node.text()?.to_lowercase();
     let (amount, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
@@ -67,26 +67,26 @@ fn scaled(number: &str, factor: f64) -> Option<u64> {
     format!("{:.0}", number.parse::<f64>().ok()? * factor).parse().ok()
 }
 
-/// The permissions of a file. Only a number without quotes and without a leading zero is decimal.
+/// Converts a file mode. The value is octal unless it is unquoted and has no leading zero.
 pub(super) fn mode(node: &Node) -> Result<Node> {
     let text = node.text()?;
     let radix = if matches!(node.value, Value::Plain(_)) && !text.starts_with('0') { 10 } else { 8 };
     let mode = u32::from_str_radix(text.trim_start_matches("0o"), radix);
-    Ok(node.with_text(format!("{:04o}", mode.map_err(|_| node.remark("expected permissions such as 0440"))?)))
+    Ok(node.with_text(format!("{:04o}", mode.map_err(|_| node.remark("expected a file mode such as 0440"))?)))
 }
 
-/// `cap_net_raw` becomes `NET_RAW`.
+/// Normalizes capability names: `cap_net_raw` becomes `NET_RAW`.
 pub(super) fn capabilities(node: &Node) -> Result<Node> {
     let name = |item: &Node| Ok(item.with_text(item.text()?.to_uppercase().trim_start_matches("CAP_")));
     Ok(node.with(Value::List(node.items()?.iter().map(name).collect::<Result<_>>()?)))
 }
 
-/// The words of a command. A single text is split as a shell would do it.
+/// Returns the arguments of a command. A single string is split by shell rules.
 pub(super) fn words(node: &Node) -> Result<Vec<String>> {
     let Ok(line) = node.text() else {
         return node.items()?.iter().map(|word| Ok(word.text()?.into())).collect();
     };
-    // For shlex a # begins a comment, for Docker it doesn't. No command can contain a NUL.
-    let words = shlex::split(&line.replace('#', "\0")).ok_or_else(|| node.remark("a quote isn't closed"))?;
+    // shlex treats # as a comment but Docker doesn't, so mask it with NUL, which no command can contain.
+    let words = shlex::split(&line.replace('#', "\0")).ok_or_else(|| node.remark("unterminated quote"))?;
     Ok(words.iter().map(|word| word.replace('\0', "#")).collect())
 }

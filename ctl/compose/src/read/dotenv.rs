@@ -1,11 +1,12 @@
-//! Reads files of variables (Compose specification, "Env_file format"). No message contains a part of a value.
+//! Parses env files (Compose specification, "Env_file format"). Error messages never include any part of a
+//! value.
 
 use super::variables::expand;
 use crate::Variables;
 use crate::node::{Place, Result};
 use std::path::Path;
 
-/// The variables of a file. Values may use `outer` variables, and those of earlier lines.
+/// Parses an env file. Values may reference `outer` variables and variables from earlier lines.
 pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variables> {
     let text = text.replace("\r\n", "\n");
     let (mut found, mut known) = (Variables::new(), outer.clone());
@@ -24,13 +25,13 @@ pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variab
     Ok(found)
 }
 
-/// The variables of a file with `format: raw`, in which quotes and dollar signs mean nothing.
+/// Parses an env file with `format: raw`, in which quotes and dollar signs are literal.
 pub(crate) fn parse_raw(text: &str) -> Variables {
     let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into())).collect()
 }
 
-/// Takes one comment or one variable from the beginning of a text.
+/// Consumes one comment or variable definition from the start of `rest`.
 fn statement(rest: &mut &str, known: &Variables) -> std::result::Result<Option<(String, String)>, String> {
     if rest.starts_with('#') {
         take_until(rest, &['\n']);
@@ -50,10 +51,10 @@ fn statement(rest: &mut &str, known: &Variables) -> std::result::Result<Option<(
         }
         _ => take_until(rest, &['\n']).split(" #").next().unwrap_or_default().trim_end().into(),
     };
-    // What follows a dollar sign may be the rest of a password.
+    // Don't name the unset variable: the text after a dollar sign may be part of a password.
     let unset = |_| {
         format!(
-            "the value of {name} uses a variable that isn't set; if it means a dollar sign, put it into 'single quotes'"
+            "the value of {name} references an unset variable; for a literal dollar sign, use 'single quotes'"
         )
     };
     Ok(Some((name.into(), expand(&written, known).map_err(unset)?)))
@@ -65,7 +66,7 @@ fn take_until<'t>(rest: &mut &'t str, ends: &[char]) -> &'t str {
     taken
 }
 
-/// Takes a value in quotes, which may have several lines. Dollar signs that begin no variable are doubled.
+/// Consumes a quoted, possibly multi-line value. Literal dollar signs are escaped as `$$`.
 fn quoted(rest: &mut &str, quote: char) -> Option<String> {
     let (mut chars, mut value) = (rest[1..].chars(), String::new());
     loop {

@@ -1,10 +1,11 @@
-//! Rewrites the short forms of a service's keys as long forms. Merging and converting then know only one form.
+//! Expands the short syntax of service keys to the long syntax, so that merging and conversion handle only
+//! one form.
 
 use crate::node::{Node, Result, Value, cleaned};
 use crate::report::Report;
 use std::path::Path;
 
-/// Rewrites one value.
+/// Expands one value to its long syntax, in place.
 type Rewrite = fn(&mut Node) -> Result;
 
 const FORMS: &[(&str, Rewrite)] = &[
@@ -34,7 +35,7 @@ pub(super) fn rewrite(service: &mut Node, report: &mut Report) {
     }
 }
 
-/// `x` becomes `{ key: x }`.
+/// Wraps a scalar in a map: `x` becomes `{ key: x }`.
 fn under(node: &mut Node, key: &str) -> Result {
     if node.entries().is_err() {
         node.value = node.with_keys(&[(key, node.text()?)]).value;
@@ -42,7 +43,7 @@ fn under(node: &mut Node, key: &str) -> Result {
     Ok(())
 }
 
-/// `[a=b, c]` becomes `{ a: b, c: null }`.
+/// Converts a list to a map: `[a=b, c]` becomes `{ a: b, c: null }`.
 fn pairs(node: &mut Node, separators: &[char]) -> Result {
     let Ok(items) = node.items() else { return node.entries().map(drop) };
     let mut map = node.with_keys(&[]);
@@ -74,7 +75,7 @@ fn each(node: &mut Node, rewrite: Rewrite) -> Result {
     node.children_mut().into_iter().try_for_each(rewrite)
 }
 
-/// A secret or a config gets an absolute `target`.
+/// Expands a secret or config reference and makes its `target` absolute, relative to `dir`.
 fn granted(item: &mut Node, dir: &str) -> Result {
     under(item, "source")?;
     let target = item.find("target").unwrap_or(item.required("source")?);
@@ -86,14 +87,14 @@ fn absolute(path: &Node, dir: &str) -> Result<Node> {
     Ok(path.with_text(cleaned(&Path::new(dir).join(path.text()?)).to_string_lossy()))
 }
 
-/// Gives a mount its long form. The short form is `[SOURCE:]TARGET[:OPTIONS]`.
+/// Expands a mount from its short syntax, `[SOURCE:]TARGET[:OPTIONS]`.
 fn volume(item: &mut Node) -> Result {
     if let Ok(text) = item.text() {
         let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
             [target] => ("", target, "rw"),
             [source, target] if !source.is_empty() => (source, target, "rw"),
             [source, target, options] if !source.is_empty() => (source, target, options),
-            _ => return Err(item.remark("write SOURCE:TARGET or SOURCE:TARGET:ro")),
+            _ => return Err(item.remark("expected SOURCE:TARGET or SOURCE:TARGET:ro")),
         };
         let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
         let mut long = item.with_keys(&[("type", kind), ("source", source), ("target", target)]);
@@ -105,7 +106,7 @@ fn volume(item: &mut Node) -> Result {
                     long.set("bind.propagation", item.with_text(option))
                 }
                 "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" => {}
-                _ => return Err(item.remark(format!("{option:?} is no option of a volume; write ro or rw"))),
+                _ => return Err(item.remark(format!("invalid volume option {option:?}; use ro or rw"))),
             }
         }
         *item = long;
@@ -114,7 +115,7 @@ fn volume(item: &mut Node) -> Result {
     Ok(())
 }
 
-/// Gives a port its long form. The short form is `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`.
+/// Expands a port from its short syntax, `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`.
 fn port(item: &mut Node) -> Result {
     let Ok(text) = item.text() else { return Ok(()) };
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));

@@ -1,13 +1,13 @@
-//! Lays one tree over another (Compose specification, "Merge and override").
+//! Merges one Compose tree into another (Compose specification, "Merge and override").
 
 use crate::node::{Merging, Node, Value};
 
-/// Changes `base` by what `over` says.
+/// Merges `over` into `base`, with `over` taking precedence.
 pub(crate) fn merge(base: &mut Node, over: Node) {
     merge_at("", base, over);
 }
 
-/// Removes what is marked `!reset`.
+/// Recursively removes the values tagged `!reset`.
 pub(super) fn sweep(node: &mut Node) {
     match &mut node.value {
         Value::Map(entries) => entries.retain(|(_, value)| value.merging != Merging::Reset),
@@ -26,7 +26,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
         (Value::Map(_), Value::Map(entries)) => {
             for (name, value) in entries {
                 match key {
-                    // A variable without a value means the caller's value, so null replaces, too.
+                    // A variable without a value inherits the caller's value, so null overrides too.
                     "environment" | "args" => *base.slot(&name) = value,
                     _ => merge_at(&name, base.slot(&name), value),
                 }
@@ -40,7 +40,7 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
     }
 }
 
-/// Adds an item to a list, or replaces the item that is about the same thing.
+/// Appends an item to a list, or replaces an equivalent item (for mounts, one with the same `target`).
 fn add(key: &str, items: &mut Vec<Node>, item: Node) {
     let is_same = |other: &Node| match key {
         "volumes" | "secrets" | "configs" => other.find("target") == item.find("target"),

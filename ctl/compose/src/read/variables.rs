@@ -1,13 +1,13 @@
-//! Replaces `$NAME` and `${NAME:-default}` by values (Compose specification, "Interpolation").
+//! Interpolates `$NAME` and `${NAME:-default}` (Compose specification, "Interpolation").
 
 use crate::Variables;
 use crate::node::{Node, Value};
 use crate::report::Report;
 
-/// How many braces may be open at a time.
+/// Maximum nesting depth of braces in an interpolation.
 const NESTING_MAX: usize = 32;
 
-/// Replaces the variables in all values of a tree. Keys stay as they are.
+/// Interpolates variables in all values of a tree. Keys are left unchanged.
 pub(super) fn fill_in(node: &mut Node, variables: &Variables, report: &mut Report) {
     if let Value::Text(text) | Value::Plain(text) = &mut node.value {
         match expand(text, variables) {
@@ -18,13 +18,13 @@ pub(super) fn fill_in(node: &mut Node, variables: &Variables, report: &mut Repor
     node.children_mut().into_iter().for_each(|child| fill_in(child, variables, report));
 }
 
-/// Replaces the variables in a text. Unlike in Docker, a variable without a value or a default is an error.
+/// Interpolates variables in a string. Unlike in Docker, an unset variable without a default is an error.
 pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, String> {
     let mut expanded = String::new();
     while let Some((before, after)) = text.split_once('$') {
         let (value, rest) = match (after.strip_prefix('{'), split_name(after)) {
             (Some(inside), _) => {
-                let end = closing_brace(inside).ok_or("`${` has no `}`; write $$ for a dollar sign")?;
+                let end = closing_brace(inside).ok_or("`${` has no closing `}`; use $$ for a literal dollar sign")?;
                 (braced(&inside[..end], variables)?, &inside[end + 1..])
             }
             (None, ("", rest)) => ("$".into(), rest.strip_prefix('$').unwrap_or(rest)),
@@ -32,7 +32,7 @@ pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, St
         };
         expanded.extend([before, &value]);
         if expanded.len() > super::TEXT_BYTES_MAX {
-            return Err("is too long after its variables are filled in".into());
+            return Err("value is too long after variable interpolation".into());
         }
         text = rest;
     }
@@ -58,25 +58,25 @@ fn closing_brace(text: &str) -> Option<usize> {
     None
 }
 
-/// The value of what stands between `${` and `}`.
+/// Evaluates the expression between `${` and `}`.
 fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
     const FORMS: &str =
-        "write ${NAME}, ${NAME:-default}, ${NAME:?message} or ${NAME:+text}, or $$ for a dollar sign";
+        "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, ${NAME:+text}, or $$ for a dollar sign";
     let (name, rest) = split_name(inside);
-    // After a colon, an empty value counts as none.
+    // The operators with a colon treat an empty value as unset.
     let value = variables.get(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
     match (rest.strip_prefix(':').unwrap_or(rest).split_at_checked(1), value) {
         _ if name.is_empty() => Err(FORMS.into()),
         (None, Some(value)) if rest.is_empty() => Ok(value.clone()),
         (None, None) if rest.is_empty() => Err(format!(
-            "the variable {name} isn't set; set it in the environment or in .env, or write ${{{name}:-}} if it may be \
-             empty, or $$ for a dollar sign"
+            "variable {name} is not set; set it in the environment or in .env, use ${{{name}:-}} if it may be \
+            empty, or use $$ for a literal dollar sign"
         )),
         (Some(("-" | "?", _)), Some(value)) => Ok(value.clone()),
         (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => expand(text, variables),
         (Some(("+", _)), None) => Ok(String::new()),
         (Some(("?", text)), None) => {
-            Err(format!("the variable {name} needs a value: {}", expand(text, variables)?))
+            Err(format!("required variable {name} is missing a value: {}", expand(text, variables)?))
         }
         _ => Err(FORMS.into()),
     }

@@ -1,16 +1,16 @@
-//! Turns YAML into a tree. Aliases and `<<` are replaced by what they stand for.
+//! Parses YAML into a tree, expanding aliases and `<<` merge keys.
 
 use crate::node::{File, Merging, Node, Place, Result, Value};
 use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How large a tree may become, in bytes. What aliases repeat counts each time.
+/// Maximum size of a parsed tree in bytes, counting every alias expansion.
 const TREE_BYTES_MAX: usize = 16 << 20;
-/// How deep values may lie in each other.
+/// Maximum nesting depth of YAML values.
 const DEPTH_MAX: usize = 32;
 
-/// The documents of a file, without empty ones.
+/// Parses a file into its non-empty YAML documents.
 pub(super) fn documents(file: &Arc<File>, text: &str) -> Result<Vec<Node>> {
     let place = |marker: &Marker| Place {
         file: Arc::clone(file),
@@ -24,7 +24,7 @@ pub(super) fn documents(file: &Arc<File>, text: &str) -> Result<Vec<Node>> {
             let place = place(error.marker());
             match tab_near(&place, text) {
                 Some(tab) => tab.remark("this line is indented with a tab; YAML allows only spaces"),
-                None => place.remark(format!("this is not YAML: {}", error.info())),
+                None => place.remark(format!("invalid YAML: {}", error.info())),
             }
         })?;
         builder.take_in(&event, place(&span.start))?;
@@ -34,7 +34,8 @@ pub(super) fn documents(file: &Arc<File>, text: &str) -> Result<Vec<Node>> {
     Ok(builder.documents)
 }
 
-/// A tab in the indentation of a line or of the next one. The parser may name the value before the tab.
+/// Finds a tab in the indentation of the error's line or the next one, since the parser may report the value
+/// before the tab.
 fn tab_near(place: &Place, text: &str) -> Option<Place> {
     let mut lines = text.lines().zip(1..).skip(place.line.saturating_sub(1)).take(2);
     lines.find_map(|(text, line)| {
@@ -47,15 +48,15 @@ fn tab_near(place: &Place, text: &str) -> Option<Place> {
 struct Builder {
     documents: Vec<Node>,
     open: Vec<Open>,
-    /// The values that have an anchor, with their sizes.
+    /// Anchored values and their sizes in bytes, by anchor ID.
     anchors: BTreeMap<usize, (Node, usize)>,
     bytes: usize,
 }
 
-/// A value that isn't complete yet.
+/// A YAML value that is still being parsed.
 struct Open {
     node: Node,
-    /// The items of a list; or the keys and values of a map, in turns.
+    /// The items of a list, or the alternating keys and values of a map.
     children: Vec<Node>,
     anchor: Option<usize>,
     bytes_before: usize,
@@ -69,7 +70,7 @@ impl Builder {
                 let (node, bytes) = self
                     .anchors
                     .get(anchor)
-                    .ok_or_else(|| place.remark("this alias is inside of its own anchor"))?;
+                    .ok_or_else(|| place.remark("an alias cannot appear inside its own anchor"))?;
                 (node.value.clone(), *bytes)
             }
             Event::SequenceStart(..) => (Value::List(Vec::new()), 0),
@@ -80,7 +81,7 @@ impl Builder {
         let bytes_before = self.bytes;
         self.bytes += bytes + size_of::<Node>();
         if self.bytes > TREE_BYTES_MAX || self.open.len() > DEPTH_MAX {
-            return Err(place.remark("the file is too large or too deep, with all that its aliases repeat"));
+            return Err(place.remark("file is too large or too deeply nested after expanding aliases"));
         }
         let node = Node { value, merging: merging(event.tag(), &place)?, place };
         self.open.push(Open { node, children: Vec::new(), anchor: event.anchor_id(), bytes_before });
@@ -115,11 +116,11 @@ fn merging(tag: Option<&Tag>, place: &Place) -> Result<Merging> {
         None => Ok(Merging::Merge),
         Some("reset") => Ok(Merging::Reset),
         Some("override") => Ok(Merging::Override),
-        Some(_) => Err(place.remark("unknown tag; put a text that begins with ! into quotes")),
+        Some(_) => Err(place.remark("unknown tag; quote strings that start with !")),
     }
 }
 
-/// The entries of a map. Its own keys win over those that `<<` brings.
+/// Pairs up a map's keys and values. Explicit keys override those merged in with `<<`.
 fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
     let (mut entries, mut inherited) = (Vec::new(), Vec::new());
     let mut lines = BTreeMap::new();
@@ -131,7 +132,7 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
                 inherited.extend_from_slice(map.entries()?);
             }
         } else if let Some(first) = lines.insert(name.clone(), key.place.line) {
-            return Err(key.remark(format!("{name:?} is given twice, first in line {first}")));
+            return Err(key.remark(format!("duplicate key {name:?}, first defined on line {first}")));
         } else {
             entries.push((name, Node { place: key.place, ..value }));
         }
@@ -145,7 +146,7 @@ fn name_fields(node: &mut Node, field: &str, depth: usize) -> Result {
     node.place.field = field.trim_start_matches('.').chars().take(FIELD_CHARS_MAX).collect();
     let field = &node.place.field;
     match &mut node.value {
-        _ if depth > DEPTH_MAX => Err(node.place.remark("lies too deep")),
+        _ if depth > DEPTH_MAX => Err(node.place.remark("value is nested too deeply")),
         Value::List(items) => items
             .iter_mut()
             .zip(0..)

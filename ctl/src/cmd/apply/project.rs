@@ -1,5 +1,5 @@
-//! What `apply`, `diff` and `delete` do for a Compose project beyond its manifests: builds, `depends_on`, and the check that a
-//! workload belongs to the project.
+//! The Compose-specific steps of `apply`, `diff` and `delete`: image builds, `depends_on` ordering, and
+//! checks that objects belong to the project.
 
 use crate::client::Client;
 use crate::cmd::image::build::{Build, build};
@@ -16,17 +16,18 @@ use dray_proto::v1::{ApplyWorkloadResponse, Image, RestartWorkloadRequest};
 use std::collections::BTreeSet;
 use std::io::Write;
 
-/// Which of a project's own images are built.
+/// Selects which of a Compose project's images are built.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Building {
-    /// None, because nothing may change.
+    /// Build nothing, for dry runs and diffs.
     Nothing,
-    /// Those that the cluster lacks.
+    /// Build only the images that the cluster doesn't have.
     Missing,
     All,
 }
 
-/// Prints a project's notes and builds its images. Without a Compose file among the manifests, nothing happens.
+/// Checks ownership, prints the Compose project's warnings and builds its images. Does nothing without a
+/// Compose file.
 pub(crate) async fn prepare(
     client: &Client,
     manifests: &mut Manifests,
@@ -46,9 +47,9 @@ pub(crate) async fn prepare(
             .flat_map(|document| &mut document.manifest.spec.0.template.containers);
         for container in containers.filter(|container| container.image == wanted.image) {
             match &image {
-                // With the digest in the template, a new build replaces the tasks.
+                // Pin the digest in the template, so that a new build triggers a rolling update.
                 Some(image) => container.image = pinned(&image.reference, &image.digest),
-                // A rehearsal accepts a missing image only if it could be pulled.
+                // A dry run accepts a missing image only if the pull policy allows pulling it.
                 None => container.image_pull_policy = PullPolicy::IfNotPresent,
             }
         }
@@ -56,7 +57,8 @@ pub(crate) async fn prepare(
     Ok(())
 }
 
-/// Refuses a project whose names are taken by other objects. Warns of workloads that its files no longer have.
+/// Rejects a project whose object names are used by objects outside it. Warns about orphaned workloads, which
+/// are no longer in the project's files.
 pub(crate) async fn check_owner(client: &Client, manifests: &Manifests, out: &mut Out) -> anyhow::Result<()> {
     let Some(project) = &manifests.project else { return Ok(()) };
     check_secrets(client, project, &manifests.secrets).await?;
@@ -67,10 +69,10 @@ pub(crate) async fn check_owner(client: &Client, manifests: &Manifests, out: &mu
         match project.workload(name) {
             Some(wanted) if !is_own => problems.push(Problem::in_compose(
                 wanted.manifest.origin(""),
-                &format!("workload/{name} exists and doesn't belong to this project; choose another name with --project-name"),
+                &format!("workload/{name} already exists and does not belong to this project; choose another name with --project-name"),
             )),
             None if is_own && !existing.deleting && !project.inactive.contains(name) => out.warning(format_args!(
-                "workload/{name} belongs to this project, but isn't in its files; `clusterctl delete {name}` ends it"
+                "found orphaned workload/{name}, which is no longer in this project's files; run `clusterctl delete {name}` to remove it"
             )),
             Some(_) | None => {}
         }
@@ -86,13 +88,13 @@ async fn check_secrets(client: &Client, project: &Project, secrets: &[SecretDocu
         };
         anyhow::ensure!(
             existing.as_secret().is_some_and(|secret| secret.project == project.name),
-            "{id} exists and doesn't belong to this project; choose another name with --project-name"
+            "{id} already exists and does not belong to this project; choose another name with --project-name"
         );
     }
     Ok(())
 }
 
-/// Waits for what a workload depends on. `applied` has the workloads before it.
+/// Waits until a workload's `depends_on` conditions are met. `applied` holds the workloads applied so far.
 pub(crate) async fn wait_for_needs(
     client: &Client,
     workload: &dray_compose::Workload,
@@ -111,11 +113,11 @@ pub(crate) async fn wait_for_needs(
         };
         match met {
             Err(error) if !need.required => {
-                out.warning(format_args!("workload/{name} starts all the same: {error:#}"))
+                out.warning(format_args!("starting workload/{name} although an optional dependency failed: {error:#}"))
             }
             met => met.with_context(|| {
                 format!(
-                    "workload/{name} and those after it aren't applied, because it depends on {}",
+                    "workload/{name} and the remaining workloads were not applied: failed waiting for dependency {}",
                     other.name
                 )
             })?,
@@ -124,7 +126,7 @@ pub(crate) async fn wait_for_needs(
     Ok(())
 }
 
-/// Runs a job again whose last run has failed. Otherwise the services that wait for it could never start.
+/// Reruns a job whose last run failed. Otherwise the services that depend on it could never start.
 pub(crate) async fn retry_failed(
     client: &Client,
     response: &mut ApplyWorkloadResponse,
@@ -136,18 +138,20 @@ pub(crate) async fn retry_failed(
             RestartWorkloadRequest { name: job.name.clone(), request_id: request_id(), ..Default::default() };
         *job =
             client.call(async |channel| WorkloadsClient::new(channel).restart(request.clone()).await).await?;
-        out.note(format_args!("workload/{} runs again, because its last run has failed", job.name));
+        out.note(format_args!("rerunning workload/{} because its last run failed", job.name));
     }
     Ok(())
 }
 
-/// Whether a warning is no news for a project: its services name those in `allowFrom` that start later.
+/// Whether a warning is expected for a Compose project, whose `allowFrom` lists may name workloads that are
+/// applied later.
 pub(crate) fn is_expected(warning: &str, response: &ApplyWorkloadResponse) -> bool {
     response.workload.as_ref().is_some_and(|workload| workload.labels.contains_key(PROJECT_LABEL))
         && warning.starts_with("allowFrom: there is no workload")
 }
 
-/// The image in the cluster. `None`: it is missing, and nothing may be built.
+/// Returns the cluster's image, building it if the policy requires. Returns `None` if it is missing and
+/// building is disabled.
 async fn ensure_image(
     client: &Client,
     wanted: &dray_compose::Build,
@@ -167,7 +171,7 @@ async fn ensure_image(
         return Ok(known);
     }
     out.note(format_args!("building image/{name}"));
-    let inline = wanted.inline.as_deref().map(temporary_file).transpose().context("write the Dockerfile")?;
+    let inline = wanted.inline.as_deref().map(temporary_file).transpose().context("failed to write the inline Dockerfile")?;
     let order = Build {
         context: wanted.context.clone(),
         dockerfile: inline.as_ref().map(|file| file.path().into()).or_else(|| wanted.dockerfile.clone()),

@@ -1,12 +1,15 @@
-//! A named volume belongs to its Compose project, as under Docker. In the cluster it is part of a workload's slot, and an edit of the
-//! project can change which workload that is: a renamed service, or a new one that ties two others together. So before a project is
-//! applied, each volume is handed over to the workload that mounts it now.
+//! Reassigns a Compose project's named volumes to the workloads that now mount them, before the project is
+//! applied.
+//!
+//! In Compose, a named volume belongs to the project; in Dray, it belongs to a workload's slot. Editing the
+//! project can change which workload that is, for example by renaming a service or adding one that merges two
+//! others.
 //!
 //! ```text
 //! delete the workloads involved (volumes stay) -> move the volumes of one task to one node -> attach them -> apply
 //! ```
 //!
-//! Every step follows from the cluster's state, so an interrupted `apply` is finished by the next one.
+//! Every step is derived from the cluster state, so the next `apply` completes an interrupted one.
 
 use crate::client::Client;
 use crate::cmd::{delete, volume};
@@ -19,19 +22,19 @@ use dray_model::VolumeId;
 use dray_proto::v1::Volume;
 use std::collections::BTreeSet;
 
-/// The names of the volumes that a workload of the project mounts.
+/// A workload's name and the names of the volumes it mounts.
 type Mounts<'a> = (&'a str, Vec<&'a str>);
 
-/// A volume that gets another workload.
+/// The reassignment of a volume to another workload.
 #[derive(Debug, PartialEq)]
 pub(super) struct Handover {
     from: VolumeId,
     to: VolumeId,
-    /// The node on which all volumes of the new task will be.
+    /// The node that will hold all volumes of the receiving task.
     node: String,
 }
 
-/// Finds the volumes that must be handed over, and says which ones will be created.
+/// Plans the volume handovers, and prints which volumes will be reassigned or created.
 pub(super) async fn plan(
     client: &Client,
     project: &str,
@@ -48,7 +51,7 @@ pub(super) async fn plan(
     let existing = volume::list(client).await?;
     let handovers = plan_handovers(project, &wanted, &existing)?;
     for Handover { from, to, .. } in &handovers {
-        out.note(format_args!("volume/{from} becomes {to}; the workloads of both are stopped for that"));
+        out.note(format_args!("volume/{from} will be reassigned to {to}; both workloads will be stopped first"));
     }
     for Document { manifest, .. } in documents {
         for wanted in manifest.spec.0.template.volumes() {
@@ -57,7 +60,7 @@ pub(super) async fn plan(
                 || handovers.iter().any(|one| one.to.to_string() == name);
             if !is_there && manifest.spec.0.replicas > 0 {
                 out.note(format_args!(
-                    "volume/{name} is new: it holds up to {}, and has none of the data that Docker may have",
+                    "volume/{name} will be created empty (size {}); existing Docker volume data is not imported",
                     wanted.size
                 ));
             }
@@ -90,7 +93,7 @@ fn plan_handovers(
         }
         if let Some(other) = handovers.iter().find(|other| other.to == to) {
             bail!(
-                "the project has two volumes {}: {} and {from}; choose one with `clusterctl volume attach {from} {to}`",
+                "the project has two volumes named {}: {} and {from}; choose one with `clusterctl volume attach {from} {to}`",
                 from.name,
                 other.from
             );
@@ -106,7 +109,8 @@ fn plan_handovers(
     Ok(handovers)
 }
 
-/// Stops the workloads that give or get a volume, and hands the volumes over. The caller applies the project next.
+/// Deletes the workloads that lose or gain a volume, then reassigns the volumes. The caller applies the
+/// project afterwards.
 pub(super) async fn perform(client: &Client, handovers: &[Handover], out: &mut Out) -> anyhow::Result<()> {
     let involved: BTreeSet<&str> =
         handovers.iter().flat_map(|one| [&one.from, &one.to]).map(|id| id.task.workload.as_str()).collect();
@@ -121,13 +125,13 @@ pub(super) async fn perform(client: &Client, handovers: &[Handover], out: &mut O
     };
     if !target.names.is_empty() {
         delete::quietly(client, &target, delete::How::default()).await?;
-        within(client, "stopping the tasks", out, async |out| delete::until_gone(client, &target, out).await)
+        within(client, "waiting for the tasks to stop", out, async |out| delete::until_gone(client, &target, out).await)
             .await?;
     }
     for handover in handovers {
         hand_over(client, handover, out).await.with_context(|| {
             format!(
-                "failed to hand volume/{} over; no data is lost, and another `apply` continues",
+                "failed to reassign volume/{}; no data was lost, run `clusterctl apply` again to continue",
                 handover.from
             )
         })?;
@@ -141,7 +145,7 @@ async fn hand_over(
     out: &mut Out,
 ) -> anyhow::Result<()> {
     let from = from.to_string();
-    // Asked now, because an earlier move takes the rest of its group along.
+    // Query the location again: moving an earlier volume also moves the rest of its consistency group.
     if volume::list(client).await?.iter().any(|volume| volume.name == from && volume.node != *node) {
         volume::move_to(&from, node, client, out).await?;
     }
@@ -152,7 +156,7 @@ async fn hand_over(
 mod tests {
     use super::*;
 
-    /// `existing` has `VOLUME@NODE`; a volume of another project ends with `!`.
+    /// `existing` lists volumes as `VOLUME@NODE`, with a trailing `!` if they belong to another project.
     fn check(wanted: &[(&str, &[&str])], existing: &[&str]) -> Result<Vec<String>, String> {
         let volume = |text: &&str| {
             let (name, node) = text.trim_end_matches('!').split_once('@').unwrap();
@@ -182,7 +186,7 @@ mod tests {
     fn no_volume_is_replaced_or_chosen_by_chance() {
         assert!(check(&[("web", &["up"])], &["app-0/up@n1", "web-0/up@n1"]).unwrap().is_empty());
         assert!(
-            check(&[("web", &["up"])], &["a-0/up@n1", "b-0/up@n1"]).unwrap_err().contains("two volumes up")
+            check(&[("web", &["up"])], &["a-0/up@n1", "b-0/up@n1"]).unwrap_err().contains("two volumes named up")
         );
     }
 }

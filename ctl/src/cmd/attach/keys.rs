@@ -1,14 +1,14 @@
-//! The keys by which a user detaches from a container.
+//! Parses and detects the key sequence that detaches from a container.
 
 use std::str::FromStr;
 
-/// Looks for a sequence of keys in what a user types.
+/// Scans terminal input for the detach key sequence.
 #[derive(Debug, Clone)]
 pub(super) struct DetachKeys {
-    /// As the user wrote them.
+    /// The sequence as written on the command line, such as `ctrl-p,ctrl-q`.
     pub(super) text: String,
     keys: Vec<u8>,
-    /// The beginning of the sequence, which was typed last. It is held back until the next key decides.
+    /// The prefix of the sequence typed so far, held back until later input completes or breaks the match.
     begun: Vec<u8>,
 }
 
@@ -28,12 +28,12 @@ fn key(name: &str) -> Result<u8, String> {
     match (name.as_bytes(), name.to_ascii_uppercase().strip_prefix("CTRL-").map(str::as_bytes)) {
         ([plain], _) => Ok(*plain),
         (_, Some([letter @ b'@'..=b'_'])) => Ok(letter - b'@'),
-        _ => Err(format!("{name:?} is no key; write one character, or ctrl- and a letter or one of @[\\]^_")),
+        _ => Err(format!("invalid key {name:?}: must be a single character, or ctrl- followed by a letter or one of @[\\]^_")),
     }
 }
 
 impl DetachKeys {
-    /// Returns what goes to the container, and whether the sequence is complete.
+    /// Returns the bytes to forward to the container, and whether the detach sequence is complete.
     pub(super) fn filter(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::new();
         for byte in typed {

@@ -1,4 +1,4 @@
-//! `checkpoint create`: takes a checkpoint of a task, and waits until it is ready.
+//! `checkpoint create`: checkpoints a task and waits until the checkpoint is ready.
 
 use super::show;
 use crate::client::Client;
@@ -17,35 +17,38 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
-  clusterctl checkpoint create redis-0                    take a checkpoint, and stop the task
-  clusterctl checkpoint create redis-0 --leave-running    take a checkpoint; the task runs on
+  # Checkpoint a task and stop it
+  clusterctl checkpoint create redis-0
+
+  # Checkpoint a task and leave it running
+  clusterctl checkpoint create redis-0 --leave-running
+
+  # Create a named checkpoint, then an incremental one based on it
   clusterctl checkpoint create redis-0 --name before-upgrade --leave-running
   clusterctl checkpoint create redis-0 --leave-running --base before-upgrade
-                                                          save only what has changed since before-upgrade
 
-Without --leave-running the task stays stopped until `clusterctl checkpoint restore`. If the
-checkpoint fails, the task runs on, and the exit code is 1. Ctrl-C only ends the waiting;
-`clusterctl checkpoint delete` cancels the checkpoint.";
+Without --leave-running, the task stays stopped until `clusterctl checkpoint restore`. If the
+checkpoint fails, the task keeps running and the exit code is 1. Ctrl-C only stops waiting; to
+cancel the checkpoint, run `clusterctl checkpoint delete`.";
 
-/// The arguments of `checkpoint create`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The task
+    /// Task to checkpoint
     #[arg(value_name = "TASK")]
     task: String,
-    /// Name of the checkpoint; TASK-NUMBER if not given
+    /// Checkpoint name (default: TASK-NUMBER)
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
-    /// Let the task run on afterwards
+    /// Leave the task running after the checkpoint
     #[arg(long)]
     leave_running: bool,
-    /// Save only what differs from this earlier checkpoint of the task
+    /// Save only the changes since this earlier checkpoint of the task
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     base: String,
     #[command(flatten)]
     wait: WaitFlags,
-    /// Check everything, change nothing
+    /// Validate the request without making changes
     #[arg(long)]
     dry_run: bool,
     /// Output format
@@ -53,14 +56,14 @@ pub(crate) struct Args {
     output: Format,
 }
 
-/// Runs `checkpoint create`.
+/// Runs `clusterctl checkpoint create`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let begun = begin(args, client).await?;
     if args.dry_run || !args.wait.is_enabled() {
-        let how = if args.dry_run { "can be taken" } else { "begun" };
+        let how = if args.dry_run { "can be created" } else { "started" };
         if args.output.is_for_people() {
             let (name, task, node) = (&begun.name, task(&begun), &begun.node);
-            // The name in the answer to a dry run isn't the one that the checkpoint would get.
+            // The name in a dry-run response isn't the one that a real checkpoint would get.
             let what = if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
             out.line(format_args!("{what} {how}: {task} on {node}"))?;
         } else {
@@ -86,10 +89,10 @@ async fn begin(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
 
 async fn follow(args: &Args, begun: &Checkpoint, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let name = &begun.name;
-    let what = format!("checkpoint/{name} goes on; waiting for it");
+    let what = format!("waiting for checkpoint/{name} (still in progress)");
     let over = within(client, &what, out, async |out| until_over(client, begun, out).await);
     let Some(ended) = unless_interrupted(over).await? else {
-        out.note(format_args!("checkpoint/{name} goes on; `clusterctl checkpoint delete {name}` cancels it"));
+        out.note(format_args!("checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {name}`"));
         return Ok(ExitCode::from(INTERRUPTED));
     };
     let failed = ended.phase() == CheckpointPhase::Failed;
@@ -107,7 +110,7 @@ async fn until_over(client: &Client, begun: &Checkpoint, out: &mut Out) -> anyho
     let mut waiting = Waiting::new(out);
     let (mut seen, gone) = (false, || anyhow::anyhow!("checkpoint/{} was deleted", begun.name));
     loop {
-        match watch.next().await.context("following the checkpoint")? {
+        match watch.next().await.context("failed to watch the checkpoint")? {
             Change::Now(Object::Checkpoint(checkpoint)) if checkpoint.name == begun.name => {
                 seen = true;
                 match doing(&checkpoint) {
@@ -123,12 +126,12 @@ async fn until_over(client: &Client, begun: &Checkpoint, out: &mut Out) -> anyho
     }
 }
 
-/// What happens to a checkpoint now; `None` when it is ready or has failed.
+/// Returns a progress message for the checkpoint, or `None` once it is ready or has failed.
 fn doing(checkpoint: &Checkpoint) -> Option<String> {
     match checkpoint.phase() {
         CheckpointPhase::Taking | CheckpointPhase::Unspecified => {
             let (name, node) = (&checkpoint.name, &checkpoint.node);
-            Some(format!("{node} takes checkpoint/{name} of {}", task(checkpoint)))
+            Some(format!("{node} is creating checkpoint/{name} of {}", task(checkpoint)))
         }
         CheckpointPhase::Ready | CheckpointPhase::Failed => None,
     }
@@ -140,13 +143,13 @@ fn summary(out: &mut Out, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     if checkpoint.phase() == CheckpointPhase::Failed {
         out.warning(format_args!("checkpoint/{name} of {task} failed: {}", reason(failure)));
         if failure.lines().nth(1).is_some() {
-            out.note(format_args!("`clusterctl describe checkpoint {name}` shows the end of CRIU's log"));
+            out.note(format_args!("run `clusterctl describe checkpoint {name}` to see the end of the CRIU log"));
         }
         return Ok(());
     }
     out.line(format_args!("checkpoint/{name} ready: {task} on {node}, {}", figures(checkpoint)))?;
     if !checkpoint.leave_running {
-        out.note(format_args!("{task} is stopped; `clusterctl checkpoint restore {name}` lets it run on"));
+        out.note(format_args!("{task} is stopped; to resume it, run `clusterctl checkpoint restore {name}`"));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `checkpoint export` and `checkpoint import`: write checkpoints to files, and read them.
+//! `checkpoint export` and `checkpoint import`: transfer checkpoints to and from local files.
 
 use super::show;
 use crate::client::{Client, Patience};
@@ -19,12 +19,11 @@ use tokio::fs::{File, OpenOptions};
 use tokio::io::AsyncWriteExt;
 use tonic::Streaming;
 
-/// The largest message that is accepted.
+/// Maximum size of a gRPC message in the export stream.
 const MESSAGE_MAX: usize = 16 << 20;
-/// The ending of the files' names.
 const ENDING: &str = "ckpt";
 
-/// Writes a checkpoint to a file. The file appears when it is complete.
+/// Exports a checkpoint to a temporary file, and renames the file into place once it is complete.
 pub(super) async fn export(
     client: &Client,
     name: &str,
@@ -32,29 +31,30 @@ pub(super) async fn export(
     out: &mut Out,
 ) -> anyhow::Result<()> {
     let path = path.map_or_else(|| PathBuf::from(format!("{name}.{ENDING}")), Path::to_path_buf);
-    anyhow::ensure!(!path.is_dir(), "{} is a directory: name a file", path.display());
+    anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
     let request = || GetRequest { name: name.to_owned() };
     let open = async |channel| {
         CheckpointsClient::new(channel).max_decoding_message_size(MESSAGE_MAX).export(request()).await
     };
-    // No time limit: the node may first have to put the file together.
+    // No timeout: the node may have to assemble the file first.
     let chunks = client.call_with(Patience::Short, None, open).await?;
     let part = PathBuf::from(format!("{}.part-{}", path.display(), std::process::id()));
     let size = match receive(chunks, &part, out).await {
         Ok(size) => size,
         Err(error) => {
-            // The file doesn't exist if it couldn't be made.
+            // The file doesn't exist if creating it failed.
             let _ = std::fs::remove_file(&part);
-            return Err(error.context(format!("export {name}")));
+            return Err(error.context(format!("failed to export checkpoint/{name}")));
         }
     };
-    std::fs::rename(&part, &path).with_context(|| format!("make {}", path.display()))?;
+    std::fs::rename(&part, &path).with_context(|| format!("failed to create {}", path.display()))?;
     Ok(out.line(format_args!("checkpoint/{name} exported: {}, {}", path.display(), bytes(size)))?)
 }
 
-/// Writes the chunks to a file that only its owner can read, because the memory contains secrets.
+/// Writes the chunks to a file with mode 0600, because task memory may contain secrets. Returns the size in
+/// bytes.
 async fn receive(mut chunks: Streaming<CheckpointChunk>, path: &Path, out: &Out) -> anyhow::Result<u64> {
-    let writing = || format!("write {}", path.display());
+    let writing = || format!("failed to write {}", path.display());
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).await;
     let mut file = file.with_context(writing)?;
     let receiving = Receiving::new(out);
@@ -69,7 +69,8 @@ async fn receive(mut chunks: Streaming<CheckpointChunk>, path: &Path, out: &Out)
     Ok(size)
 }
 
-/// Imports a file. If the scheduler is lost meanwhile, another one gets the file from its beginning.
+/// Imports a checkpoint file. If the scheduler fails during the upload, the upload restarts on another
+/// scheduler.
 pub(super) async fn import(
     client: &Client,
     path: &Path,
@@ -78,9 +79,9 @@ pub(super) async fn import(
     out: &mut Out,
 ) -> anyhow::Result<()> {
     let name = name.map_or_else(|| name_of(path), |name| Ok(name.to_owned()))?;
-    let reading = || format!("read {}", path.display());
+    let reading = || format!("failed to read {}", path.display());
     let about = std::fs::metadata(path).with_context(reading)?;
-    anyhow::ensure!(about.is_file(), "{} is not a file", path.display());
+    anyhow::ensure!(about.is_file(), "{} is not a regular file", path.display());
     anyhow::ensure!(about.len() > 0, "{} is empty", path.display());
     std::fs::File::open(path).with_context(reading)?;
     let checkpoint = send(client, path, &name, about.len(), out).await?;
@@ -89,13 +90,13 @@ pub(super) async fn import(
     }
     let size = bytes(checkpoint.file.as_ref().map_or(0, |file| file.size_bytes));
     let task = checkpoint.subject.as_ref().map(|subject| subject.task.as_str()).unwrap_or_default();
-    Ok(out.line(format_args!("checkpoint/{} imported: of {task}, {size}", checkpoint.name))?)
+    Ok(out.line(format_args!("checkpoint/{} imported: task {task}, {size}", checkpoint.name))?)
 }
 
-/// The name for the checkpoint in a file: `redis-0-57` for `redis-0-57.ckpt`.
+/// Derives a checkpoint name from a file name: `redis-0-57` for `redis-0-57.ckpt`.
 fn name_of(path: &Path) -> Result<String, Usage> {
     let stem = path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_label(stem));
-    let unusable = || Usage(format!("{} can't be the name of a checkpoint: add --name NAME", path.display()));
+    let unusable = || Usage(format!("cannot derive a valid checkpoint name from {}; specify --name", path.display()));
     stem.map(str::to_owned).ok_or_else(unusable)
 }
 
@@ -109,12 +110,12 @@ async fn send(client: &Client, path: &Path, name: &str, size: u64, out: &Out) ->
     };
     let imported = client.call_with(Patience::Short, None, send).await;
     if let Some(error) = unread.take() {
-        return Err(error).with_context(|| format!("read {}", path.display()));
+        return Err(error).with_context(|| format!("failed to read {}", path.display()));
     }
-    imported.with_context(|| format!("import {}", path.display()))
+    imported.with_context(|| format!("failed to import {}", path.display()))
 }
 
-/// The error that ended the reading of a file.
+/// Shared slot for the read error that ended an upload stream.
 #[derive(Clone, Default)]
 struct Unread(Arc<Mutex<Option<std::io::Error>>>);
 
@@ -128,7 +129,7 @@ impl Unread {
     }
 }
 
-/// The messages of an import: the name first, then the file.
+/// Builds the import request stream: the checkpoint name, followed by the file's chunks.
 fn messages(
     name: &str,
     file: File,

@@ -1,5 +1,5 @@
-//! `cluster init` and `cluster certificate`: make a cluster's certificate authority, and the certificates of its
-//! schedulers, nodes and users. Both only read and write files, and need no scheduler.
+//! `cluster init` and `cluster certificate`: create the cluster's certificate authority (CA) and issue
+//! certificates for schedulers, nodes and users. Both work on local files and need no scheduler.
 
 use crate::output::Out;
 use dray_model::NodeName;
@@ -9,12 +9,15 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The directory of the authority and its certificates without `--dir`.
+/// Default for `--dir`: the directory that holds the CA and the issued certificates.
 const DEFAULT_DIR: &str = "dray-authority";
 
 const INIT_EXAMPLES: &str = "\
 Examples:
-  clusterctl cluster init                          make ./dray-authority, with a certificate for admin
+  # Create a CA and an admin certificate in ./dray-authority
+  clusterctl cluster init
+
+  # Use a different directory
   clusterctl cluster init --dir /root/dray-authority";
 const CERTIFICATE_EXAMPLES: &str = "\
 Examples:
@@ -22,15 +25,14 @@ Examples:
   clusterctl cluster certificate --node node-1 --address 192.0.2.11
   clusterctl cluster certificate --user alice";
 
-/// The directory of the authority.
+/// The `--dir` option shared by `cluster init` and `cluster certificate`.
 #[derive(Debug, Clone, clap::Args)]
 struct Place {
-    /// Directory with the authority in ca/, and certificates in scheduler/ID, node/NAME and user/NAME
+    /// Directory for the CA (ca/) and the certificates (scheduler/ID, node/NAME, user/NAME)
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
 }
 
-/// The arguments of `cluster init`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = INIT_EXAMPLES)]
 pub(crate) struct InitArgs {
@@ -38,7 +40,6 @@ pub(crate) struct InitArgs {
     place: Place,
 }
 
-/// The arguments of `cluster certificate`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = CERTIFICATE_EXAMPLES)]
 pub(crate) struct Args {
@@ -46,22 +47,22 @@ pub(crate) struct Args {
     place: Place,
     #[command(flatten)]
     holder: HolderArgs,
-    /// IP address at which others reach the scheduler or the node; may be given several times
+    /// IP address at which the scheduler or node is reachable (repeatable)
     #[arg(long, value_name = "IP", conflicts_with = "user")]
     address: Vec<IpAddr>,
 }
 
-/// Whom the certificate is for.
+/// Selects the subject of the certificate.
 #[derive(Debug, Clone, clap::Args)]
 #[group(required = true, multiple = false)]
 struct HolderArgs {
-    /// Make the certificate of the scheduler with this id
+    /// Issue a certificate for the scheduler with this ID
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     scheduler: Option<u64>,
-    /// Make the certificate of the node with this name
+    /// Issue a certificate for the node with this name
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
-    /// Make the certificate of a person, or of a program that uses the cluster
+    /// Issue a client certificate for this user or application
     #[arg(long, value_name = "NAME", value_parser = user_name)]
     user: Option<String>,
 }
@@ -76,31 +77,31 @@ impl HolderArgs {
     }
 }
 
-/// Runs `cluster init`. An authority that exists is kept.
+/// Runs `clusterctl cluster init`. An existing CA is kept.
 pub(crate) fn init(args: &InitArgs, out: &mut Out) -> anyhow::Result<ExitCode> {
     let dir = &args.place.dir;
     let authority = Authority::ensure(&dir.join("ca"))?;
     authority.ensure_secrets_key()?;
     let admin = Holder { peer: Peer::User("admin".to_owned()), addresses: Vec::new() };
     authority.ensure_issued(&admin, &place_of(&admin.peer, dir))?;
-    out.line(format!("the cluster's certificate authority is in {}", dir.display()))?;
-    out.line("keep it away from the cluster's machines: whoever has ca/ca-key.pem can make a certificate for anybody")?;
+    out.line(format!("certificate authority is ready in {}", dir.display()))?;
+    out.line("do not store it on cluster machines: anyone with ca/ca-key.pem can issue certificates for any identity")?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `cluster certificate`.
+/// Runs `clusterctl cluster certificate`.
 pub(crate) fn issue(args: &Args, out: &mut Out) -> anyhow::Result<ExitCode> {
     let dir = &args.place.dir;
     let holder = Holder { peer: args.holder.peer(), addresses: args.address.clone() };
     let authority = Authority::load(&dir.join("ca"))?;
     let to = place_of(&holder.peer, dir);
     authority.issue(&holder, &to)?;
-    out.line(format!("{} has the certificate and the key of {}", to.display(), holder.peer))?;
+    out.line(format!("{} now contains the certificate and key for {}", to.display(), holder.peer))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// The directory of a certificate. Schedulers, nodes and users have separate ones, because a node and a user may
-/// have the same name.
+/// Returns the directory for a peer's certificate. Schedulers, nodes and users get separate subdirectories,
+/// because a node and a user may share a name.
 fn place_of(peer: &Peer, dir: &Path) -> PathBuf {
     match peer {
         Peer::Scheduler(id) => dir.join("scheduler").join(id.to_string()),
@@ -109,11 +110,11 @@ fn place_of(peer: &Peer, dir: &Path) -> PathBuf {
     }
 }
 
-/// Checks a user's name, which is also the name of a directory.
+/// Validates a user name, which is also used as a directory name.
 fn user_name(text: &str) -> Result<String, String> {
     let fine = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if !text.is_empty() && !text.starts_with('.') && text.chars().all(fine) {
         return Ok(text.to_owned());
     }
-    Err("use only letters, digits, -, _, . and @, and no dot at the beginning".to_owned())
+    Err("must contain only letters, digits, '-', '_', '.' and '@', and must not start with '.'".to_owned())
 }

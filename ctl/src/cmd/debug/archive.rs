@@ -1,5 +1,6 @@
-//! Writes a `tar.gz` file that only its owner can read. The file gets its name when it is complete, and never replaces
-//! another file. Until then it has a temporary name in the same directory. Dropping an unfinished archive removes it.
+//! Writes a `tar.gz` file that only its owner can read. The file has a temporary name in the destination
+//! directory until it is complete, and never overwrites another file. Dropping an unfinished archive removes
+//! it.
 
 use anyhow::{Context, Result, bail};
 use flate2::Compression;
@@ -11,10 +12,10 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// The mode of the archive, and of the files in it: only the owner can read them.
+/// Mode of the archive and its entries: accessible only to the owner.
 const MODE: u32 = 0o600;
 
-/// An archive that is being written.
+/// A `tar.gz` archive that is being written.
 pub(super) struct Archive {
     tar: tar::Builder<GzEncoder<File>>,
     draft: Draft,
@@ -23,18 +24,18 @@ pub(super) struct Archive {
     now_s: u64,
 }
 
-/// A file with a temporary name. Dropping this removes the file, unless it has got its final name.
+/// A temporary file that is removed on drop, unless it has been renamed.
 struct Draft(PathBuf);
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // The file may have its final name by now.
+        // The file may already have been renamed.
         let _ = fs::remove_file(&self.0);
     }
 }
 
 impl Archive {
-    /// Begins an archive. All of its entries are in the directory `top`.
+    /// Creates an archive whose entries are all under the directory `top`.
     pub(super) fn create(to: &Path, top: &str, now_s: u64) -> Result<Archive> {
         if to.symlink_metadata().is_ok() {
             return taken(to);
@@ -42,22 +43,22 @@ impl Archive {
         let name = format!(".{top}-{}.partial", uuid::Uuid::new_v4());
         let draft = Draft(to.with_file_name(name));
         let file = File::options().write(true).create_new(true).mode(MODE).open(&draft.0);
-        let file = file.with_context(|| format!("write {}", draft.0.display()))?;
+        let file = file.with_context(|| format!("failed to create {}", draft.0.display()))?;
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         Ok(Archive { tar, draft, to: to.to_owned(), top: top.to_owned(), now_s })
     }
 
-    /// Adds a file, for instance `logs/redis-0.log`.
+    /// Adds a file to the archive under a relative name, such as `logs/redis-0.log`.
     pub(super) fn add(&mut self, name: &str, content: &[u8]) -> Result<()> {
         let mut header = tar::Header::new_gnu();
         header.set_mode(MODE);
         header.set_mtime(self.now_s);
         header.set_size(content.len() as u64);
         let added = self.tar.append_data(&mut header, Path::new(&self.top).join(name), content);
-        added.with_context(|| format!("write {name} into {}", self.draft.0.display()))
+        added.with_context(|| format!("failed to add {name} to {}", self.draft.0.display()))
     }
 
-    /// Gives the file its name when all of it is on the disk. Returns its size in bytes.
+    /// Syncs the archive to disk and renames it into place. Returns its size in bytes.
     pub(super) fn finish(self) -> Result<u64> {
         let Archive { tar, draft, to, .. } = self;
         let written = || -> std::io::Result<u64> {
@@ -66,26 +67,26 @@ impl Archive {
             file.sync_all()?;
             Ok(file.metadata()?.len())
         };
-        let size = written().with_context(|| format!("write {}", draft.0.display()))?;
+        let size = written().with_context(|| format!("failed to write {}", draft.0.display()))?;
         place(&draft.0, &to)?;
         Ok(size)
     }
 }
 
-/// Renames a file, unless there is one with the new name.
+/// Renames a file, failing if the destination exists.
 fn place(from: &Path, to: &Path) -> Result<()> {
     let renamed = match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         Err(Errno::EXIST) => return taken(to),
-        // Some file systems, such as NFS, can't check the name and rename in one step.
+        // Some file systems, such as NFS, don't support `RENAME_NOREPLACE`.
         Err(Errno::INVAL) if to.symlink_metadata().is_ok() => return taken(to),
         Err(Errno::INVAL) => fs::rename(from, to),
         renamed => renamed.map_err(Into::into),
     };
-    renamed.with_context(|| format!("write {}", to.display()))
+    renamed.with_context(|| format!("failed to write {}", to.display()))
 }
 
 fn taken<T>(to: &Path) -> Result<T> {
-    bail!("{} exists already: choose another name with -o, or remove that file", to.display())
+    bail!("{} already exists; remove it or choose another name with -o", to.display())
 }
 
 #[cfg(test)]
@@ -132,7 +133,7 @@ mod tests {
         let late = Archive::create(&to, "a", 1).unwrap();
         fs::write(&to, "theirs").unwrap();
         for error in [late.finish().err(), Archive::create(&to, "a", 1).err()] {
-            assert!(error.unwrap().to_string().contains("exists already"));
+            assert!(error.unwrap().to_string().contains("already exists"));
         }
         assert_eq!((fs::read(&to).unwrap().as_slice(), names(dir.path()).len()), (b"theirs".as_slice(), 1));
     }

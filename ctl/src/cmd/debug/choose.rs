@@ -1,21 +1,23 @@
-//! Chooses which objects are described, and whose logs are read. Failures come first. Pure.
+//! Selects the objects to describe and the task logs to include in a support bundle, failures first. Does no
+//! I/O.
 
 use crate::object::{Interest, Object};
 use dray_proto::v1::Task;
 
-/// How many objects of a kind are described at most.
+/// Maximum number of objects described per kind.
 pub(super) const DESCRIBED: usize = 100;
-/// How many tasks' logs are read at most.
+/// Maximum number of tasks whose logs are collected.
 pub(super) const LOGS: usize = 200;
 
-/// The objects that are worth a description, and how many more there are.
+/// Returns the objects to describe, and the number omitted because of the limit.
 pub(super) fn described(objects: &[Object]) -> (Vec<&Object>, usize) {
-    // Of objects with the same interest, the latest come first.
+    // Among equally ranked objects, the newest come first.
     let ranked = objects.iter().rev().map(|object| (object.interest(), object));
     cut(ranked.filter(|(interest, _)| *interest != Interest::Settled).collect(), DESCRIBED)
 }
 
-/// The tasks whose logs are read, and how many more there are. A task that isn't on a node has no log.
+/// Returns the tasks whose logs to collect, and the number omitted because of the limit. Unscheduled tasks
+/// have no logs.
 pub(super) fn logged(tasks: &[Object]) -> (Vec<&Task>, usize) {
     let placed = tasks.iter().filter_map(|object| match object {
         Object::Task(task) if !task.node.is_empty() => Some((object.interest(), task)),

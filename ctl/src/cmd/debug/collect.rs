@@ -1,7 +1,7 @@
-//! Collects everything for an archive, one part after the other.
+//! Collects the parts of a support bundle, one at a time.
 //!
-//! If a part can't be collected, that is noted, and the next one follows. Only an archive that can't be written is an
-//! error.
+//! A part that can't be collected is recorded in `errors.txt` and skipped. Only a failure to write the
+//! archive is fatal.
 
 use super::archive::Archive;
 use super::choose::{DESCRIBED, LOGS, described, logged};
@@ -30,14 +30,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::Code;
 
-/// How long each request may take without `--timeout`.
+/// Per-request timeout when `--timeout` isn't set.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long each further request may take after one wasn't answered in time.
+/// Shorter timeout for the remaining requests once one has timed out.
 const HURRY: Duration = Duration::from_secs(2);
-/// How much of a daemon's log is collected.
+/// Maximum number of bytes collected from the end of each daemon log.
 const DAEMON_LOG_BYTES: u64 = 8 << 20;
 
-/// Collects the parts of an archive.
+/// Collects diagnostic data into a support bundle.
 pub(super) struct Collector<'a> {
     pub(super) archive: Archive,
     pub(super) parts: Parts,
@@ -49,21 +49,20 @@ pub(super) struct Collector<'a> {
     waiting: Waiting,
 }
 
-/// What was collected.
+/// The result of collecting a support bundle.
 pub(super) struct Collected {
-    /// The archive, which still has to be finished.
+    /// The archive, which the caller must still finish.
     pub(super) archive: Archive,
-    /// How many parts of each kind the archive contains.
     pub(super) parts: Parts,
-    /// The parts that are missing in the archive, and why.
+    /// One message for each part that couldn't be collected, with the reason.
     pub(super) missing: Vec<String>,
-    /// How many files were collected from the cluster.
+    /// Number of files collected from the cluster.
     pub(super) found: usize,
-    /// Whether the archive contains logs of tasks.
+    /// Whether the archive contains task logs.
     pub(super) logs: bool,
 }
 
-/// Two clients of the same cluster, with a long and with a short time limit.
+/// Two clients for the same cluster: one with the normal timeout, one with a short timeout.
 struct Clients {
     patient: Client,
     hurried: Client,
@@ -75,25 +74,25 @@ fn clients(connection: &Connection) -> Result<Clients> {
     Ok(Clients { patient: with(patience)?, hurried: with(patience.min(HURRY))? })
 }
 
-/// Whether nobody has answered in time, so that waiting as long again makes no sense.
+/// Whether the error means that the server is unreachable or timed out, so another long wait is pointless.
 pub(super) fn is_silence(error: &CallError) -> bool {
     matches!(error.code(), None | Some(Code::Unavailable | Code::DeadlineExceeded))
 }
 
 impl<'a> Collector<'a> {
-    /// Makes a collector that writes into this archive, and shows its progress on `out`.
+    /// Creates a collector that writes to `archive` and shows progress on `out`.
     pub(super) fn new(archive: Archive, out: &'a mut Out) -> Collector<'a> {
         let (parts, secrets, waiting) = (Parts::default(), Secrets::default(), Waiting::new(out));
         let (lists, missing, found) = (Vec::new(), Vec::new(), 0);
         Collector { archive, parts, secrets, lists, missing, found, out, waiting }
     }
 
-    /// Collects everything.
+    /// Collects the cluster state, task logs if `logs` is set, and the daemon logs of a local cluster.
     pub(super) async fn collect(mut self, connection: &Connection, logs: bool) -> Result<Collected> {
         match clients(connection) {
             Ok(clients) => self.cluster(&clients, logs).await?,
             Err(error) => {
-                self.miss("the cluster", format_args!("{error:#}"));
+                self.miss("cluster state", format_args!("{error:#}"));
                 self.version(None)?;
             }
         }
@@ -113,14 +112,14 @@ impl<'a> Collector<'a> {
         Ok(Collected { archive, parts, missing, found, logs: parts.logs > 0 })
     }
 
-    /// Collects what the schedulers know.
+    /// Collects the status, objects, descriptions and task logs through the scheduler API.
     async fn cluster(&mut self, clients: &Clients, logs: bool) -> Result<()> {
-        self.say("asking for the schedulers' status");
+        self.say("fetching the scheduler status");
         let status = match status(&clients.patient).await {
             Ok(status) => Some(status),
             Err(error @ CallError::NoAnswer { .. }) => {
                 // The other requests would fail, too: one message is enough.
-                self.miss("the cluster", error);
+                self.miss("cluster state", error);
                 return self.version(None);
             }
             Err(error) => {
@@ -137,7 +136,7 @@ impl<'a> Collector<'a> {
         if logs { self.task_logs(&clients.patient).await } else { Ok(()) }
     }
 
-    /// Adds the versions of `clusterctl` and of the scheduler. This doesn't count as a file from the cluster.
+    /// Adds the client and server versions. The file doesn't count as collected from the cluster.
     fn version(&mut self, server: Option<String>) -> Result<()> {
         self.archive.add("version.json", &json(&VersionView::of(server))?)
     }
@@ -146,7 +145,7 @@ impl<'a> Collector<'a> {
         let mut client = &clients.patient;
         for &kind in Kind::ALL {
             let plural = kind.plural();
-            self.say(format_args!("asking for {plural}"));
+            self.say(format_args!("fetching {plural}"));
             match object::list(client, kind, "").await {
                 Ok(objects) => self.lists.push((kind, objects)),
                 Err(error) => {
@@ -159,7 +158,7 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Removes the values of environment variables from all objects.
+    /// Redacts environment variable values from all fetched objects.
     fn clean_lists(&mut self) {
         self.secrets = Secrets::of(self.lists.iter().flat_map(|(_, objects)| objects));
         let objects = self.lists.iter_mut().flat_map(|(_, objects)| objects);
@@ -196,7 +195,7 @@ impl<'a> Collector<'a> {
             self.add(&name, text.as_bytes())?;
         }
         if too_many > 0 {
-            self.miss("describe/", format_args!("left out {too_many}, more than {DESCRIBED} of a kind"));
+            self.miss("describe/", format_args!("skipped {too_many} objects (limit: {DESCRIBED} per kind)"));
         }
         Ok(())
     }
@@ -207,18 +206,18 @@ impl<'a> Collector<'a> {
     }
 
     async fn task_logs(&mut self, client: &Client) -> Result<()> {
-        // Without the workloads it isn't known what to look for.
+        // Without the workloads, the values to redact are unknown.
         if self.list(Kind::Workload).is_none() {
             self.miss(
                 "logs/",
-                "left out, because the values of `env:` that must not be in them are not known",
+                "skipped because the `env:` values to redact could not be fetched",
             );
             return Ok(());
         }
         let tasks = self.list(Kind::Task).unwrap_or_default().to_vec();
         let (chosen, left_out) = logged(&tasks);
         if left_out > 0 {
-            self.miss("logs/", format_args!("left out those of {left_out} more than {LOGS} tasks"));
+            self.miss("logs/", format_args!("skipped the logs of {left_out} tasks (limit: {LOGS} tasks)"));
         }
         super::logs::collect(self, client, &chosen).await
     }
@@ -235,7 +234,7 @@ impl<'a> Collector<'a> {
         if !logs.is_empty() && self.list(Kind::Workload).is_none() {
             self.miss(
                 "daemons/",
-                "not searched for values of `env:`, which are not known; usually these logs contain none",
+                "not redacted because the `env:` values could not be fetched; these logs usually contain none",
             );
         }
         for (name, path) in logs {
@@ -252,23 +251,23 @@ impl<'a> Collector<'a> {
         Ok(())
     }
 
-    /// The objects of a kind, if they could be collected.
+    /// Returns the objects of a kind, or `None` if listing them failed.
     fn list(&self, kind: Kind) -> Option<&[Object]> {
         self.lists.iter().find(|(known, _)| *known == kind).map(|(_, objects)| objects.as_slice())
     }
 
-    /// Adds a file from the cluster.
+    /// Adds a file to the archive and counts it as collected from the cluster.
     pub(super) fn add(&mut self, name: &str, content: &[u8]) -> Result<()> {
         self.found += 1;
         self.archive.add(name, content)
     }
 
-    /// Notes that something is missing.
+    /// Records a part that couldn't be collected, and the reason.
     pub(super) fn miss(&mut self, what: impl Display, why: impl Display) {
         self.missing.push(format!("{what}: {why}"));
     }
 
-    /// Shows on a terminal what is being collected.
+    /// Shows a progress message if the output is a terminal.
     pub(super) fn say(&mut self, text: impl Display) {
         if self.out.is_live() {
             self.waiting.say(self.out, text.to_string());
@@ -276,7 +275,7 @@ impl<'a> Collector<'a> {
     }
 }
 
-/// The daemons of the local cluster in a directory, and the files of their logs; none if there is no cluster.
+/// Returns the name and log path of each daemon of the local cluster in `dir`. Empty if there is no cluster.
 fn daemon_logs(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let Some(cluster) = Cluster::open(dir)? else { return Ok(Vec::new()) };
     let layout = cluster.layout();
@@ -284,7 +283,7 @@ fn daemon_logs(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     Ok(daemons.map(|member| (member.to_string(), layout.log(member))).collect())
 }
 
-/// Makes a file's name of an object's name.
+/// Converts an object name to a safe file name.
 pub(super) fn file_name(name: &str) -> String {
     name.replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "_")
 }

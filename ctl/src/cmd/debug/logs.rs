@@ -1,4 +1,4 @@
-//! Collects the end of each task's log.
+//! Collects the tail of each task's log for a support bundle.
 
 use super::collect::{Collector, file_name, is_silence};
 use super::tail::Tail;
@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// How many lines of a container's log are collected, and how many bytes.
+/// Maximum number of lines and bytes collected per container log.
 const LINES: u64 = 1000;
 const BYTES: usize = 256 << 10;
-/// How long collecting all logs may take.
+/// Total time budget for collecting task logs.
 const TIME: Duration = Duration::from_secs(120);
 
-/// One container's log.
+/// Identifies one container log to collect.
 struct Wanted<'t> {
     task: &'t Task,
     /// Empty if the task has only one container.
@@ -25,7 +25,7 @@ struct Wanted<'t> {
     previous: bool,
 }
 
-/// Collects the logs of tasks in this order. If a container was restarted, the log from before the restart is collected, too.
+/// Collects the logs of `tasks` in order, including the previous logs of restarted containers.
 pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&Task]) -> Result<()> {
     let began = Instant::now();
     let mut silent = BTreeSet::new();
@@ -34,7 +34,7 @@ pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&T
             to.miss(
                 "logs/",
                 format_args!(
-                    "left out the logs of {} tasks, because collecting took too long",
+                    "skipped the logs of {} tasks because log collection timed out",
                     tasks.len() - i
                 ),
             );
@@ -43,7 +43,7 @@ pub(super) async fn collect(to: &mut Collector<'_>, client: &Client, tasks: &[&T
         if silent.contains(&task.node) {
             to.miss(
                 format_args!("logs/{}.log", task.id),
-                format_args!("left out, because {} hasn't answered before", task.node),
+                format_args!("skipped because {} did not respond to an earlier request", task.node),
             );
             continue;
         }
@@ -65,7 +65,7 @@ fn logs_of(task: &Task) -> impl Iterator<Item = Wanted<'_>> {
     names.flat_map(move |container| runs.clone().map(move |previous| Wanted { task, container, previous }))
 }
 
-/// Collects one log. Returns whether the task's node answers.
+/// Collects one container log. Returns whether the task's node responded.
 async fn one(to: &mut Collector<'_>, client: &Client, wanted: &Wanted<'_>) -> Result<bool> {
     let Wanted { task, container, previous } = *wanted;
     let whose = if container.is_empty() {
@@ -83,7 +83,7 @@ async fn one(to: &mut Collector<'_>, client: &Client, wanted: &Wanted<'_>) -> Re
         ..Default::default()
     };
     let mut tail = Tail::new(BYTES);
-    // Values are replaced before lines are cut, so that no piece of a value is left.
+    // Redact before truncating, so that no fragment of a value survives.
     let mut keep = |line: LogLine| tail.push(to.secrets.clean(&shown(&line)));
     let reading = read(client, request, &mut keep);
     let ended = match client.wait_limit() {
@@ -92,14 +92,14 @@ async fn one(to: &mut Collector<'_>, client: &Client, wanted: &Wanted<'_>) -> Re
     };
     let (whole, node_answers) = match &ended {
         Some(Ok(())) => (true, true),
-        // The earlier container was on another node.
+        // The previous container ran on another node.
         Some(Err(error)) if previous && error.code() == Some(Code::NotFound) => return Ok(true),
         Some(Err(error)) => {
             to.miss(&name, error);
             (false, !is_silence(error))
         }
         None => {
-            to.miss(&name, "its node didn't send it in time");
+            to.miss(&name, "timed out waiting for the task's node");
             (false, false)
         }
     };
@@ -111,7 +111,7 @@ async fn one(to: &mut Collector<'_>, client: &Client, wanted: &Wanted<'_>) -> Re
     Ok(node_answers)
 }
 
-/// Writes a line of a log as `TIME STREAM TEXT`.
+/// Formats a log line as `TIME STREAM TEXT`.
 fn shown(line: &LogLine) -> Vec<u8> {
     let stream = match line.stream() {
         Stream::Stderr => "stderr",

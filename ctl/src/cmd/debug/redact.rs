@@ -1,26 +1,28 @@
-//! Removes the values of environment variables from what goes into an archive. Pure.
+//! Redacts environment variable values from the contents of a support bundle. Does no I/O.
 //!
-//! In the specs of workloads all values are replaced. Other texts are searched for the same values. Short values are not
-//! searched for, nor are values that are the name of an object: texts contain those for other reasons, too.
+//! Every value in a workload spec is replaced, and all other text is searched for the same values. The search
+//! skips short values and values equal to an object name, since those also occur in text for other reasons.
 
 use crate::object::Object;
 use dray_proto::v1 as wire;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What replaces a value.
+/// Placeholder for a redacted value.
 pub(super) const REDACTED: &str = "<redacted>";
-/// Texts are searched for values of this many bytes or more. Replacing `true` or `80` would make them unreadable.
+/// Minimum length in bytes of a value to search for. Redacting `true` or `80` would make text unreadable.
 const SHORTEST: usize = 6;
 
-/// The values to search for. This type has no `Debug`, so that they are never printed.
+/// Finds and redacts environment variable values. Deliberately not `Debug`, so that the values are never
+/// printed.
 #[derive(Default)]
 pub(super) struct Secrets {
-    /// The values by their first bytes. Of those with the same beginning, the longest comes first.
+    /// The values to redact, indexed by prefix. Values with the same prefix are sorted longest first.
     by_start: BTreeMap<[u8; SHORTEST], Vec<Vec<u8>>>,
 }
 
 impl Secrets {
-    /// The values in the specs of these objects, without those that are the name of one of the objects.
+    /// Creates a redactor for the environment values in the objects' specs, except values equal to an object
+    /// name.
     pub(super) fn of<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Secrets {
         let names: BTreeSet<String> = objects.clone().map(|object| object.name()).collect();
         let mut secrets = Secrets::default();
@@ -39,7 +41,7 @@ impl Secrets {
         }
     }
 
-    /// Replaces the values in a text.
+    /// Returns `text` with all known values redacted.
     pub(super) fn clean(&self, text: &[u8]) -> Vec<u8> {
         let mut clean = Vec::with_capacity(text.len());
         let mut rest = text;
@@ -55,18 +57,18 @@ impl Secrets {
         clean
     }
 
-    /// The length of the value that a text begins with.
+    /// Returns the length of the longest known value that `text` starts with.
     fn at_start(&self, text: &[u8]) -> Option<usize> {
         let alike = self.by_start.get(text.first_chunk()?)?;
         alike.iter().find(|value| text.starts_with(value)).map(Vec::len)
     }
 
-    /// Replaces the values in a UTF-8 text.
+    /// Returns the UTF-8 `text` with all known values redacted.
     pub(super) fn clean_text(&self, text: &str) -> String {
         String::from_utf8_lossy(&self.clean(text.as_bytes())).into_owned()
     }
 
-    /// Replaces the values in an object.
+    /// Redacts an object's spec and messages in place.
     pub(super) fn clean_object(&self, object: &mut Object) {
         let clean = |text: &mut String| *text = self.clean_text(text);
         texts_of(object.spec_mut()).into_iter().for_each(clean);
@@ -74,16 +76,16 @@ impl Secrets {
     }
 }
 
-/// Replaces the values of a container's environment, and returns its other texts.
+/// Redacts a container's environment values, and returns its command and arguments for further redaction.
 fn own_texts(container: &mut wire::Container) -> impl Iterator<Item = &mut String> {
-    // An empty value is no secret, and often the mistake that somebody looks for.
+    // An empty value isn't secret, and is often the misconfiguration being debugged.
     for variable in container.env.iter_mut().filter(|variable| !variable.value.is_empty()) {
         variable.value = REDACTED.to_owned();
     }
     container.command.iter_mut().chain(&mut container.args)
 }
 
-/// Replaces the values of all environments in a spec, and returns its other texts.
+/// Redacts all environment values in a spec, and returns its commands and arguments for further redaction.
 fn texts_of(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
     let template = spec.and_then(|spec| spec.template.as_mut());
     let containers = template.into_iter().flat_map(|template| &mut template.containers);
@@ -97,7 +99,8 @@ fn values(object: &Object) -> impl Iterator<Item = &str> {
     containers.flat_map(|container| &container.env).map(|variable| variable.value.as_str())
 }
 
-/// The forms in which a text may contain a value: as it is, quoted as in JSON or Rust, and line by line.
+/// Returns the forms in which a value may appear in text: verbatim, JSON-escaped, Rust-escaped, and split
+/// into lines.
 fn forms(value: &str) -> Vec<String> {
     let unquoted = |quoted: String| quoted[1..quoted.len() - 1].to_owned();
     let mut forms = vec![

@@ -1,21 +1,18 @@
-//! Says in one line what an archive contains.
+//! One-line summary of a support bundle's contents.
 
 use std::fmt;
 
 use crate::output::text::count;
 
-/// How many parts of each kind an archive contains.
+/// Counts of each kind of content in a support bundle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Parts {
-    /// Objects of all kinds together.
+    /// Total number of objects of all kinds.
     pub(super) objects: usize,
-    /// Descriptions.
     pub(super) described: usize,
-    /// Logs of tasks.
     pub(super) logs: usize,
-    /// Logs of daemons.
     pub(super) daemons: usize,
-    /// Parts that could not be collected.
+    /// Number of parts that couldn't be collected.
     pub(super) missing: usize,
 }
 
@@ -23,9 +20,9 @@ impl fmt::Display for Parts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Parts { objects, described, logs, daemons, missing } = *self;
         write!(f, "{}, {}", count(objects, "object"), count(described, "description"))?;
-        write!(f, ", {} of tasks, {daemons} of daemons", count(logs, "log"))?;
+        write!(f, ", {}, {daemons} daemon log(s)", count(logs, "task log"))?;
         if missing > 0 {
-            write!(f, "; {missing} missing (errors.txt says why)")?;
+            write!(f, "; {missing} missing (see errors.txt)")?;
         }
         Ok(())
     }
@@ -38,8 +35,8 @@ mod tests {
     #[test]
     fn one_line() {
         let parts = Parts { objects: 12, described: 1, logs: 3, daemons: 6, missing: 0 };
-        assert_eq!(parts.to_string(), "12 objects, 1 description, 3 logs of tasks, 6 of daemons");
+        assert_eq!(parts.to_string(), "12 objects, 1 description, 3 task logs, 6 daemon log(s)");
         let some = Parts { missing: 2, ..Parts::default() }.to_string();
-        assert!(some.ends_with("0 of daemons; 2 missing (errors.txt says why)"), "{some}");
+        assert!(some.ends_with("0 daemon log(s); 2 missing (see errors.txt)"), "{some}");
     }
 }

@@ -1,11 +1,11 @@
-//! Cuts logs: only their last lines go into an archive.
+//! Truncates logs to their last lines for a support bundle.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 
-/// The last lines that together aren't longer than a limit.
+/// A buffer that keeps the most recent log lines, up to a total size limit.
 #[derive(Debug)]
 pub(super) struct Tail {
     lines: VecDeque<Vec<u8>>,
@@ -15,13 +15,13 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// An empty tail that keeps at most `most` bytes.
+    /// Creates an empty buffer with the given size limit in bytes.
     pub(super) fn new(most: usize) -> Tail {
         Tail { lines: VecDeque::new(), bytes: 0, most, left_out: 0 }
     }
 
-    /// Adds a line at the end. If there is no room for it, the first lines are dropped. Of a line that is longer than the
-    /// whole tail may be, only the end is kept.
+    /// Appends a line, dropping the oldest lines to stay within the limit. A line longer than the limit keeps
+    /// only its end.
     pub(super) fn push(&mut self, mut line: Vec<u8>) {
         let over = line.len().saturating_sub(self.most);
         self.left_out += over;
@@ -36,7 +36,7 @@ impl Tail {
         }
     }
 
-    /// The lines, after a note about how much was left out.
+    /// Returns the buffered lines, preceded by a truncation notice if any bytes were dropped.
     pub(super) fn text(self) -> Vec<u8> {
         let mut text = said(self.left_out as u64);
         self.lines.iter().for_each(|line| text.extend_from_slice(line));
@@ -44,13 +44,14 @@ impl Tail {
     }
 }
 
-/// The last complete lines of a file, `most` bytes at most, after a note about how much was left out.
+/// Reads the last complete lines of a file, up to a limit in bytes, preceded by a truncation notice if
+/// needed.
 pub(super) fn of_file(path: &Path, most: u64) -> std::io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     let start = file.metadata()?.len().saturating_sub(most);
     file.seek(SeekFrom::Start(start))?;
     let mut end = Vec::new();
-    // The file may grow meanwhile.
+    // The file may grow during the read.
     file.take(most).read_to_end(&mut end)?;
     let broken = match start {
         0 => 0,
@@ -65,7 +66,7 @@ fn said(left_out: u64) -> Vec<u8> {
     if left_out == 0 {
         Vec::new()
     } else {
-        format!("[{left_out} bytes before this are left out]\n").into_bytes()
+        format!("[{left_out} earlier bytes omitted]\n").into_bytes()
     }
 }
 
@@ -77,8 +78,8 @@ mod tests {
     fn the_last_lines_stay() {
         for (lines, most, expected) in [
             (&["a\n", "b\n"][..], 4, "a\nb\n"),
-            (&["a\n", "b\n", "c\n"], 4, "[2 bytes before this are left out]\nb\nc\n"),
-            (&["a\n", "0123456789\n"], 4, "[9 bytes before this are left out]\n789\n"),
+            (&["a\n", "b\n", "c\n"], 4, "[2 earlier bytes omitted]\nb\nc\n"),
+            (&["a\n", "0123456789\n"], 4, "[9 earlier bytes omitted]\n789\n"),
             (&[], 4, ""),
         ] {
             let mut tail = Tail::new(most);
@@ -94,7 +95,7 @@ mod tests {
         std::fs::write(&path, "one\ntwo\nthree\n").unwrap();
         for (most, expected) in [
             (14, "one\ntwo\nthree\n"),
-            (9, "[8 bytes before this are left out]\nthree\n"),
+            (9, "[8 earlier bytes omitted]\nthree\n"),
             (100, "one\ntwo\nthree\n"),
         ] {
             assert_eq!(String::from_utf8(of_file(&path, most).unwrap()).unwrap(), expected);

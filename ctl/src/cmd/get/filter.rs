@@ -1,4 +1,4 @@
-//! The flags of `get` that choose among the objects which a scheduler has sent.
+//! Client-side filters for the objects that `get` receives from a scheduler.
 
 use crate::error::Usage;
 use crate::object::{Kind, Object, Target};
@@ -6,35 +6,36 @@ use dray_model::ids::TaskId;
 use dray_proto::v1::Event;
 use std::time::Duration;
 
-/// Which tasks or events are shown.
+/// Flags that filter tasks and events.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
 pub(super) struct Filter {
-    /// List only the tasks on this node
+    /// Only list tasks on this node
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// List only the events of this object; of a workload, also those of its tasks
+    /// Only list events for this object. For a workload, includes the events of its tasks
     #[arg(long = "for", value_name = "KIND/NAME", value_parser = event_object)]
     objects: Vec<String>,
-    /// List only the events of the last 30m, 24h, ...
+    /// Only list events newer than a relative duration, such as 30m or 24h
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     since: Option<Duration>,
-    /// List only the events that this user has caused
+    /// Only list events caused by this user
     #[arg(long, value_name = "USER")]
     by: Option<String>,
 }
 
 impl Filter {
-    /// The filter for a target. `events task/web-0` means `events --for task/web-0`: such names are taken out of the target.
+    /// Validates the filter against the target's kind. `events task/web-0` is shorthand for
+    /// `events --for task/web-0`, so such names move from the target to the filter.
     pub(super) fn fitted_to(mut self, target: &mut Target) -> Result<Filter, Usage> {
         if self.node.is_some() && target.kind != Kind::Task {
-            return Err(Usage("--node is for tasks".into()));
+            return Err(Usage("--node applies only to tasks".into()));
         }
         if target.kind == Kind::Event {
             for name in target.names.extract_if(.., |name| name.contains('/')) {
                 self.objects.push(event_object(&name)?);
             }
         } else if !self.objects.is_empty() || self.since.is_some() || self.by.is_some() {
-            return Err(Usage("--for, --since and --by are for events".into()));
+            return Err(Usage("--for, --since and --by apply only to events".into()));
         }
         Ok(self)
     }
@@ -59,9 +60,9 @@ fn is_about(event: &Event, object: &str) -> bool {
         || task.is_some_and(|task| object.strip_prefix("workload/") == Some(task.workload.as_str()))
 }
 
-/// An object as events name it: `t/web-0` becomes `task/web-0`.
+/// Normalizes an object reference to the form used in events: `t/web-0` becomes `task/web-0`.
 fn event_object(text: &str) -> Result<String, Usage> {
     let (kind, name) =
-        text.split_once('/').ok_or_else(|| Usage("write KIND/NAME, such as task/web-0".into()))?;
+        text.split_once('/').ok_or_else(|| Usage("must be KIND/NAME, such as task/web-0".into()))?;
     Ok(format!("{}/{name}", kind.parse::<Kind>()?.word()))
 }

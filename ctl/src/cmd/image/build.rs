@@ -1,6 +1,6 @@
-//! `image build`: buildah builds an image on this machine, and the result goes straight to the cluster.
+//! `image build`: builds an image locally with buildah and imports it directly into the cluster.
 //!
-//! Archives on their way are files without a name, so nothing is left of them after Ctrl-C.
+//! Intermediate archives are unlinked temporary files, so Ctrl-C leaves nothing behind.
 
 use super::inspect::Documents;
 use crate::client::Client;
@@ -18,67 +18,70 @@ use tokio::process::Command;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Build an image from the current directory
   clusterctl image build -t shop:2 .
+
+  # Build one stage of a specific Dockerfile
   clusterctl image build -t shop:2 -f deploy/Dockerfile --target release --build-arg VERSION=2 .
 
-buildah must be installed on this machine. No registry is needed: the image goes straight to the
-cluster. FROM takes an image from the cluster if it is there; buildah pulls the others.";
+Requires buildah on this machine. No registry is needed: the image is imported directly into the
+cluster. Base images (FROM) are taken from the cluster if present, and otherwise pulled by buildah.";
 
-/// The arguments of `image build`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// The directory with the files that the build may copy
+    /// Build context directory
     directory: PathBuf,
-    /// Name of the image; the directory's name if it is left out
+    /// Image name and tag (default: the directory name)
     #[arg(short, long, value_name = "REFERENCE")]
     tag: Option<String>,
-    /// The Dockerfile, if it isn't the Containerfile or Dockerfile in the directory
+    /// Path to the Dockerfile (default: Containerfile or Dockerfile in the build context)
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// A value for an ARG; without a value it is taken from the environment
+    /// Set a build-time variable. Without a value, it is taken from the environment
     #[arg(long, value_name = "NAME[=VALUE]")]
     build_arg: Vec<String>,
-    /// The stage of the Dockerfile at which the build ends
+    /// Build stage to stop at
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
     /// Output format
     #[arg(short, long, default_value = "table")]
     output: Format,
-    /// Further options for `buildah build`, such as --no-cache
+    /// Extra options passed to `buildah build`, such as --no-cache
     #[arg(last = true, value_name = "OPTION")]
     options: Vec<String>,
 }
 
-/// What to build.
+/// The inputs of an image build.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Build {
-    /// The directory with the files that the build may copy.
+    /// The build context directory.
     pub(crate) context: PathBuf,
-    /// The Dockerfile's path, from the working directory. `None`: the Containerfile or Dockerfile in the context.
+    /// Path of the Dockerfile, relative to the working directory. Defaults to the Containerfile or Dockerfile
+    /// in the context.
     pub(crate) dockerfile: Option<PathBuf>,
-    /// Values for ARG, each as `NAME=VALUE` or `NAME`.
+    /// Build arguments, each as `NAME=VALUE` or `NAME`.
     pub(crate) args: Vec<String>,
-    /// The stage at which the build ends.
+    /// The build stage to stop at.
     pub(crate) target: Option<String>,
     /// The image's name in the cluster.
     pub(crate) name: String,
-    /// Further options for `buildah build`.
+    /// Extra options for `buildah build`.
     pub(crate) options: Vec<String>,
 }
 
-/// An image of the cluster on which a Dockerfile builds.
+/// A base image exported from the cluster for a build.
 struct Base {
-    /// The name as the Dockerfile writes it.
+    /// The name as written in the Dockerfile.
     name: String,
     archive: Nameless,
     has_full_history: bool,
 }
 
-/// Runs `image build`.
+/// Runs `clusterctl image build`.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let context =
-        args.directory.canonicalize().with_context(|| format!("open {}", args.directory.display()))?;
+        args.directory.canonicalize().with_context(|| format!("failed to open build context {}", args.directory.display()))?;
     let directory = context.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let wanted = Build {
         context,
@@ -92,11 +95,11 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     super::report(out, vec![image], "built", args.output)
 }
 
-/// Builds an image and gives it to the cluster. What buildah prints goes to standard error.
+/// Builds an image and imports it into the cluster. buildah's output goes to stderr.
 pub(crate) async fn build(client: &Client, build: &Build, out: &mut Out) -> anyhow::Result<Image> {
     let dockerfile = build.find_dockerfile()?;
     let bases = bases(client, &dockerfile, out).await?;
-    // The name may mean another image to buildah, for instance if two builds run at once.
+    // Track the image by ID: its name may resolve to a different image, for example during concurrent builds.
     let id = Nameless::new()?;
     let mut buildah = Command::new("buildah");
     // The OCI format would drop HEALTHCHECK and SHELL.
@@ -107,20 +110,20 @@ pub(crate) async fn build(client: &Client, build: &Build, out: &mut Out) -> anyh
     buildah.args(bases.iter().map(|Base { name, archive, .. }| {
         format!("--build-context={name}=container-image://docker-archive:{}", archive.path().display())
     }));
-    // Layers of earlier builds are used again. buildah fails at that if a base lacks a part of its history.
-    // buildah 1.28 also overlooks a changed ARG that only an ENV uses, and would return the old image.
+    // Disable the layer cache where it is unsafe: buildah fails if a base image has an incomplete history,
+    // and buildah 1.28 returns a stale image if a changed ARG is used only by an ENV.
     let reuses_layers = build.args.is_empty() && bases.iter().all(|base| base.has_full_history);
     buildah.arg(format!("--layers={reuses_layers}"));
     buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
     let status = buildah.stdin(Stdio::null()).stdout(std::io::stderr()).status().await;
-    let status = status.context("run buildah, which builds images (on Debian: apt-get install buildah)")?;
-    ensure!(status.success(), "build image {}: buildah has failed, and says why above", build.name);
-    let id = std::fs::read_to_string(id.path()).context("read the id of the built image")?;
+    let status = status.context("failed to run buildah, which is required to build images (on Debian: apt-get install buildah)")?;
+    ensure!(status.success(), "failed to build image {}; see the buildah output above", build.name);
+    let id = std::fs::read_to_string(id.path()).context("failed to read the ID of the built image")?;
     let archive = saved_by_buildah(id.trim().trim_start_matches("sha256:")).await?;
     send(client, &archive, &build.name, out).await
 }
 
-/// Gives the cluster an image that buildah, podman or Docker has on this machine.
+/// Imports a local buildah, podman or Docker image into the cluster.
 pub(super) async fn send_local(
     client: &Client,
     source: &str,
@@ -139,13 +142,13 @@ pub(super) async fn send_local(
         }
     }
     anyhow::bail!(
-        "this machine has no image {source}; to push to Docker Hub, name the target docker.io/USER/NAME{failures}"
+        "image {source} not found on this machine; to push to Docker Hub, use docker.io/USER/NAME as the target{failures}"
     )
 }
 
-/// Fetches those images after a Dockerfile's FROM that the cluster has.
+/// Exports the Dockerfile's base images from the cluster, skipping those that the cluster doesn't have.
 async fn bases(client: &Client, dockerfile: &Path, out: &Out) -> anyhow::Result<Vec<Base>> {
-    let text = std::fs::read(dockerfile).with_context(|| format!("read {}", dockerfile.display()))?;
+    let text = std::fs::read(dockerfile).with_context(|| format!("failed to read {}", dockerfile.display()))?;
     let known = object::list(client, Kind::Image, "").await?;
     let mut bases = Vec::new();
     for name in base_names(&String::from_utf8_lossy(&text)) {
@@ -159,7 +162,8 @@ async fn bases(client: &Client, dockerfile: &Path, out: &Out) -> anyhow::Result<
     Ok(bases)
 }
 
-/// The words after FROM that name no stage. A build context with a stage's name would replace that stage.
+/// Returns the images named in FROM lines. Stage names are excluded, because a build context with that name
+/// would override the stage.
 fn base_names(dockerfile: &str) -> BTreeSet<&str> {
     let (mut names, mut stages) = (BTreeSet::new(), BTreeSet::from(["scratch"]));
     for line in dockerfile.lines() {
@@ -176,7 +180,7 @@ impl Build {
     fn find_dockerfile(&self) -> anyhow::Result<PathBuf> {
         let usual = ["Containerfile", "Dockerfile"].map(|name| self.context.join(name));
         let found = self.dockerfile.as_ref().or_else(|| usual.iter().find(|path| path.is_file()));
-        let found = found.with_context(|| format!("{} has no Dockerfile", self.context.display()))?;
+        let found = found.with_context(|| format!("no Containerfile or Dockerfile found in {}", self.context.display()))?;
         Ok(std::path::absolute(found)?)
     }
 }
@@ -185,22 +189,22 @@ async fn saved_by_buildah(image: &str) -> anyhow::Result<Nameless> {
     saved_by("buildah", &["push", "--quiet", image, "docker-archive:/dev/stdout"]).await
 }
 
-/// Runs a program that prints an image's archive.
+/// Runs a command that writes an image archive to stdout, and captures the archive in a temporary file.
 async fn saved_by(program: &str, arguments: &[&str]) -> anyhow::Result<Nameless> {
     let archive = Nameless::new()?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(archive.0.try_clone()?).stderr(Stdio::piped());
-    let output = command.spawn().with_context(|| format!("run {program}"))?.wait_with_output().await?;
+    let output = command.spawn().with_context(|| format!("failed to run {program}"))?.wait_with_output().await?;
     ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(archive)
 }
 
 async fn send(client: &Client, archive: &Nameless, name: &str, out: &Out) -> anyhow::Result<Image> {
     let images = super::import(client, &archive.path(), name, out).await;
-    images.with_context(|| format!("send image {name}"))?.pop().context("the cluster has taken no image")
+    images.with_context(|| format!("failed to upload image {name}"))?.pop().context("the import returned no image")
 }
 
-/// A temporary file that ends with this process.
+/// An unlinked temporary file, which disappears when this process exits.
 struct Nameless(File);
 
 impl Nameless {
@@ -208,13 +212,14 @@ impl Nameless {
         // Images are large, and /tmp is often in memory.
         let dir = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
         let file =
-            tempfile::tempfile_in(&dir).with_context(|| format!("make a file in {}", dir.display()))?;
-        // Children inherit the descriptor: without root, buildah may not open the files of its parent.
+            tempfile::tempfile_in(&dir).with_context(|| format!("failed to create a temporary file in {}", dir.display()))?;
+        // Let children inherit the descriptor: rootless buildah isn't allowed to open its parent's
+        // descriptors.
         rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::empty())?;
         Ok(Nameless(file))
     }
 
-    /// The path by which this process and its children open the file.
+    /// Returns the `/proc/self/fd` path through which this process and its children can open the file.
     fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }

@@ -1,4 +1,4 @@
-//! `image export`: writes an image as an archive that other tools read.
+//! `image export`: writes an image as an OCI archive.
 
 use crate::client::Client;
 use crate::cmd::INTERRUPTED;
@@ -16,33 +16,35 @@ use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
+  # Export an image to a file
   clusterctl image export shop:2 -o shop.tar
+
+  # Load an image into Docker
   clusterctl image export shop:2 | docker load
 
-The archive is an OCI layout. Docker, podman, skopeo and `clusterctl image import` read it.";
+The archive is an OCI layout, readable by Docker, podman, skopeo and `clusterctl image import`.";
 
-/// The arguments of `image export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// The image
+    /// Image to export
     reference: String,
-    /// The file to write, instead of standard output
+    /// Write to a file instead of stdout
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
 
-/// Runs `image export`. A file appears when it is complete.
+/// Runs `clusterctl image export`. The output file is renamed into place once it is complete.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let Some(path) = args.output.as_ref().filter(|path| *path != Path::new("-")) else {
         if std::io::stdout().is_terminal() {
-            return Err(Usage("an archive isn't for a terminal: add -o FILE".into()).into());
+            return Err(Usage("refusing to write an archive to a terminal; use -o FILE or redirect the output".into()).into());
         }
         return write(client, &args.reference, std::io::stdout(), out).await.map(|_| ExitCode::SUCCESS);
     };
     let is_other = path.symlink_metadata().is_ok_and(|there| !there.is_file());
-    anyhow::ensure!(!is_other, "{} is no regular file: name one, or leave out -o", path.display());
-    let writing = || format!("write {}", path.display());
+    anyhow::ensure!(!is_other, "{} is not a regular file; specify one, or omit -o to write to stdout", path.display());
+    let writing = || format!("failed to write {}", path.display());
     let part = tempfile::NamedTempFile::new_in(path.with_file_name(".")).with_context(writing)?;
     let Some(size) = unless_interrupted(write(client, &args.reference, part.as_file(), out)).await? else {
         return Ok(ExitCode::from(INTERRUPTED));
@@ -53,7 +55,7 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes an image's archive. Returns its size in bytes.
+/// Downloads an image archive into `to`. Returns its size in bytes.
 pub(super) async fn write(
     client: &Client,
     reference: &str,
@@ -64,7 +66,7 @@ pub(super) async fn write(
     let mut chunks = client.call(open).await?;
     let (receiving, mut size) = (Receiving::new(out), 0);
     while let Some(chunk) = chunks.message().await.map_err(|status| CallError::Refused(status.into()))? {
-        to.write_all(&chunk.data).and_then(|()| to.flush()).context("write the archive")?;
+        to.write_all(&chunk.data).and_then(|()| to.flush()).context("failed to write the image archive")?;
         size += chunk.data.len() as u64;
         receiving.say(size);
     }

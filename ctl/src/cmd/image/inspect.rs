@@ -1,4 +1,4 @@
-//! `image inspect` and `image history`: what an image's documents say.
+//! `image inspect` and `image history`: print an image's OCI manifest and configuration.
 
 use crate::client::{ANSWER_BYTES, Client};
 use crate::output::describe::fields;
@@ -9,38 +9,38 @@ use dray_proto::v1::{GetRequest, Image};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// How many characters of a step's command the narrow table shows.
+/// Number of characters of a build command that `image history` shows without `-o wide`.
 const COMMAND_WIDTH: usize = 70;
 
-/// The arguments of `image inspect` and `image history`.
+/// Arguments shared by `image inspect` and `image history`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The image
+    /// Image name
     reference: String,
     /// Output format
     #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
-/// An image with its manifest and its configuration.
+/// An image with its OCI manifest and configuration.
 pub(super) struct Documents {
     image: Image,
     manifest: Value,
     configuration: Value,
 }
 
-/// One step by which an image was made.
+/// One entry in an image's build history.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Step {
-    /// Empty if the step has changed no file.
+    /// Digest of the layer, or empty if the build step changed no files.
     layer: String,
     size_bytes: u64,
     created_at: String,
     created_by: String,
 }
 
-/// Runs `image inspect`.
+/// Runs `clusterctl image inspect`.
 pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let documents = Documents::get(client, &args.reference).await?;
     let Documents { image, manifest, configuration } = &documents;
@@ -59,7 +59,7 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Out) -> anyh
     }
 }
 
-/// Runs `image history`.
+/// Runs `clusterctl image history`.
 pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let steps = Documents::get(client, &args.reference).await?.steps();
     let width = if args.output == Format::Wide { usize::MAX } else { COMMAND_WIDTH };
@@ -81,13 +81,13 @@ pub(super) async fn history(args: &Args, client: &Client, out: &mut Out) -> anyh
             .filter(|step| !step.layer.is_empty())
             .try_for_each(|step| out.line(&step.layer))?),
         Format::Table | Format::Wide => Ok(out.bytes(
-            table::plain(&["LAYER", "SIZE", "CREATED", "BY"], steps.iter().map(row).collect()).as_bytes(),
+            table::plain(&["LAYER", "SIZE", "CREATED", "CREATED BY"], steps.iter().map(row).collect()).as_bytes(),
         )?),
     }
 }
 
 impl Documents {
-    /// Asks a node that has the image.
+    /// Fetches the manifest and configuration from a node that has the image.
     pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<Documents> {
         let ask = async |channel| {
             let mut images = ImagesClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
@@ -101,13 +101,14 @@ impl Documents {
         })
     }
 
-    /// Whether the history has a step for each layer.
+    /// Whether the build history has an entry for every layer.
     pub(super) fn has_full_history(&self) -> bool {
         items(&self.configuration["history"]).iter().filter(|step| has_layer(step)).count()
             == items(&self.manifest["layers"]).len()
     }
 
-    /// The latest step comes first. Layers that the history doesn't mention are taken to be the lowest.
+    /// Returns the build history, newest first. Layers without a history entry are assumed to be the lowest
+    /// ones.
     fn steps(&self) -> Vec<Step> {
         let step = |told: &Value, layer: &Value| Step {
             layer: text(&layer["digest"]),
@@ -141,11 +142,11 @@ impl Documents {
             ("Entrypoint", text(&config["Entrypoint"])),
             ("Command", text(&config["Cmd"])),
             ("User", text(&config["User"])),
-            ("Directory", text(&config["WorkingDir"])),
+            ("Working dir", text(&config["WorkingDir"])),
             ("Environment", text(&config["Env"])),
             ("Ports", keys(&config["ExposedPorts"])),
             ("Volumes", keys(&config["Volumes"])),
-            ("Health", text(&config["Healthcheck"]["Test"])),
+            ("Healthcheck", text(&config["Healthcheck"]["Test"])),
             ("Labels", text(&config["Labels"])),
         ])
     }

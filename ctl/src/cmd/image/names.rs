@@ -1,4 +1,5 @@
-//! Reads which names an image archive gives. The scheduler takes no other name from the node that imports the archive.
+//! Extracts the image names from an archive on the client. The scheduler accepts only these names from the
+//! node that imports the archive.
 
 use flate2::read::MultiGzDecoder;
 use serde_json::Value;
@@ -7,12 +8,12 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// How much of an archive's table of contents is read.
+/// Maximum number of bytes read from an archive's `manifest.json` or `index.json`.
 const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
-/// The annotations by which an OCI layout names an image.
+/// Annotations that hold the image name in an OCI layout.
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 
-/// The names in a Docker archive or an OCI layout, which may be compressed.
+/// Returns the image names in a Docker or OCI archive, which may be compressed with gzip or zstd.
 pub(super) fn in_archive(path: &Path) -> io::Result<Vec<String>> {
     let (file, mut magic) = (File::open(path)?, [0; 4]);
     file.read_exact_at(&mut magic, 0)?;
@@ -39,7 +40,7 @@ fn in_document(document: &Value) -> Vec<String> {
     let docker = items(document).flat_map(|image| items(&image["RepoTags"]));
     let oci = items(&document["manifests"])
         .flat_map(|image| NAME_ANNOTATIONS.map(|key| &image["annotations"][key]));
-    // Without a separator it is only a tag.
+    // An annotation without `:` or `/` is a bare tag, not an image name.
     docker
         .chain(oci.filter(|name| name.as_str().is_some_and(|name| name.contains([':', '/']))))
         .filter_map(Value::as_str)

@@ -1,4 +1,4 @@
-//! `image prune`: deletes the images that nothing uses.
+//! `image prune`: deletes unused images.
 
 use crate::client::Client;
 use crate::cmd::{dry_suffix, request_id};
@@ -11,30 +11,32 @@ use dray_proto::v1::images_client::ImagesClient;
 
 const EXAMPLES: &str = "\
 Examples:
+  # List the unused images
   clusterctl image prune --dry-run
+
+  # Delete the unused images
   clusterctl image prune --force
 
-Images that a workload or a checkpoint needs stay. An image that you have built or imported may exist
-nowhere else, so nothing is deleted without --force.";
+Images in use by a workload or checkpoint are kept. Images that you built or imported may not exist
+anywhere else, so nothing is deleted without --force.";
 
-/// The arguments of `image prune`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// Delete the images
+    /// Confirm the deletion
     #[arg(short, long)]
     force: bool,
-    /// List the images, change nothing
+    /// List the unused images without deleting them
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Runs `image prune`. The schedulers decide for each image whether it is in use.
+/// Runs `clusterctl image prune`. The schedulers decide whether each image is in use.
 pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let validate_only = args.dry_run || !args.force;
     let mut found = false;
     let images = object::list(client, Kind::Image, "").await?;
-    // An image with a digest in its name goes by itself when nothing uses it.
+    // Images referenced by digest are garbage-collected automatically.
     for reference in images.iter().map(|image| image.name()).filter(|name| !name.contains('@')) {
         let request = DeleteImageRequest { reference, request_id: request_id(), validate_only };
         match client.call(async |channel| ImagesClient::new(channel).delete(request.clone()).await).await {
@@ -46,9 +48,9 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Out) -> anyhow::
         }
     }
     if !found {
-        out.note("There are no unused images.");
+        out.note("No unused images found.");
     } else if !args.force && !args.dry_run {
-        return Err(Usage("nothing was deleted: add --force to delete these images".into()).into());
+        return Err(Usage("no images were deleted; use --force to delete the images listed above".into()).into());
     }
     Ok(())
 }

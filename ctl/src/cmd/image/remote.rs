@@ -1,4 +1,5 @@
-//! `image pull`, `push` and `search`, and the pulls of `apply`, `run` and `restart`. A node speaks to the registry, not this machine.
+//! `image pull`, `push` and `search`, and the implicit pulls of `apply`, `run` and `restart`. The registry is
+//! contacted by a node, not by the client.
 
 use super::{build, report};
 use crate::client::{Client, Patience};
@@ -17,43 +18,55 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 use tonic::Streaming;
 
-/// How often progress is printed where there is no terminal.
+/// Interval between progress lines when the output isn't a terminal.
 const PROGRESS_LINE_PERIOD: Duration = Duration::from_secs(5);
 
 const PULL_EXAMPLES: &str = "\
 Examples:
+  # Pull two images
   clusterctl image pull redis:7 ghcr.io/team/shop:2
+
+  # Pull an image for a specific platform
   clusterctl image pull shop:2 --platform linux/amd64/v3
 
-`apply` and `run` pull what the cluster lacks by themselves. This command also asks whether a tag has
-changed. Running tasks keep their image until `clusterctl restart`.";
+`apply` and `run` pull missing images automatically. This command also checks whether a tag has been
+updated. Running tasks keep their current image until `clusterctl restart`.";
 
 const PUSH_EXAMPLES: &str = "\
 Examples:
-  clusterctl image push registry.example.com/shop:2     from the cluster to a registry
-  clusterctl image push shop:2 docker.io/alice/shop:2   to a registry, under another name
-  clusterctl image push shop:2                          from this machine to the cluster
+  # Push an image from the cluster to a registry
+  clusterctl image push registry.example.com/shop:2
 
-If the target's name has no registry, the image is taken from buildah, podman or Docker on this
-machine, and goes straight to the cluster.";
+  # Push to a registry under a different name
+  clusterctl image push shop:2 docker.io/alice/shop:2
+
+  # Push an image from this machine to the cluster
+  clusterctl image push shop:2
+
+If the target name has no registry host, the image is read from buildah, podman or Docker on this
+machine and imported directly into the cluster.";
 
 const SEARCH_EXAMPLES: &str = "\
 Examples:
-  clusterctl image search redis                         on Docker Hub
+  # Search Docker Hub
+  clusterctl image search redis
+
+  # Search another registry
   clusterctl image search registry.example.com/shop
+
+  # List the tags of an image
   clusterctl image search --tags redis";
 
-/// The arguments of `image pull`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = PULL_EXAMPLES)]
 pub(super) struct PullArgs {
-    /// The images, each as NAME, NAME:TAG or NAME@DIGEST
+    /// Images to pull, as NAME, NAME:TAG or NAME@DIGEST
     #[arg(required = true, value_name = "REFERENCE")]
     references: Vec<String>,
-    /// The kind of processor, instead of the node's oldest variant
+    /// Platform to pull (default: the baseline variant of the node's architecture)
     #[arg(long, value_name = "OS/ARCH[/VARIANT]")]
     platform: Option<String>,
-    /// The node that speaks to the registry
+    /// Node that performs the pull
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Output format
@@ -61,27 +74,25 @@ pub(super) struct PullArgs {
     output: Format,
 }
 
-/// The arguments of `image push`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = PUSH_EXAMPLES)]
 pub(super) struct PushArgs {
-    /// The image
+    /// Image to push
     source: String,
-    /// The name that the image gets; its own if this is left out
+    /// Name to push the image as (default: SOURCE)
     target: Option<String>,
     /// Output format
     #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
-/// The arguments of `image search`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = SEARCH_EXAMPLES)]
 pub(super) struct SearchArgs {
-    /// A part of an image's name
-    #[arg(value_name = "[HOST/]WORD")]
+    /// Search term, matched against image names
+    #[arg(value_name = "[HOST/]TERM")]
     term: String,
-    /// List the tags of the image with exactly this name
+    /// List the tags of the image with this exact name
     #[arg(long)]
     tags: bool,
     /// Output format
@@ -89,7 +100,7 @@ pub(super) struct SearchArgs {
     output: Format,
 }
 
-/// Has the cluster pull a container's image, if the container's policy asks for that.
+/// Pulls a container's image into the cluster if its pull policy requires it.
 pub(crate) async fn ensure(
     client: &Client,
     image: &str,
@@ -106,17 +117,17 @@ pub(crate) async fn ensure(
     match error.downcast_ref() {
         Some(CallError::Refused(refusal)) if details(&refusal.0).reason == "NoNodeYet" => {
             out.warning(format_args!(
-                "there is no node yet; run `clusterctl image pull {image}` when there is one"
+                "skipped the pull because the cluster has no nodes yet; run `clusterctl image pull {image}` after a node joins"
             ));
         }
-        // The image has nothing to do with this error.
+        // Drop the context: an unreachable scheduler has nothing to do with the image.
         Some(CallError::NoAnswer { .. }) => return Err(error.downcast::<CallError>()?.into()),
         Some(CallError::Refused(_)) | None => return Err(error),
     }
     Ok(())
 }
 
-/// Runs `image pull`.
+/// Runs `clusterctl image pull`.
 pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let mut images = Vec::new();
     for reference in &args.references {
@@ -128,26 +139,26 @@ pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Out) -> any
     report(out, images, "pulled", args.output)
 }
 
-/// Runs `image push`.
+/// Runs `clusterctl image push`.
 pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let target = args.target.as_ref().unwrap_or(&args.source);
-    // podman calls the images that it has built `localhost/NAME`.
+    // podman names locally built images `localhost/NAME`, so `localhost` isn't treated as a registry.
     if !target.split_once('/').is_some_and(|(host, _)| is_host(host) && host != "localhost") {
         let image = build::send_local(client, &args.source, target, out).await?;
         return report(out, vec![image], "pushed to the cluster", args.output);
     }
     let request = CopyImageRequest { source: args.source.clone(), target: target.clone() };
-    let what = format!("push the cluster's {} to {target}", args.source);
+    let what = format!("pushing {} from the cluster to {target}", args.source);
     let pushing = async |out: &mut Out| {
         let news =
             client.call(async |channel| RegistriesClient::new(channel).push(request.clone()).await).await?;
         follow(news, &what, out).await
     };
-    let image = crate::wait::within(client, "the push", out, pushing).await.context(what)?;
+    let image = crate::wait::within(client, "waiting for the push", out, pushing).await.context(what)?;
     report(out, vec![image], "pushed from the cluster", args.output)
 }
 
-/// Runs `image search`.
+/// Runs `clusterctl image search`.
 pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     let request = SearchRequest { term: args.term.clone(), tags: args.tags };
     let ask = async |channel| RegistriesClient::new(channel).search(request.clone()).await;
@@ -157,7 +168,7 @@ pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Out) ->
     match args.output {
         Format::Data(encoding) => out.data(encoding, &json!({ "items": items }))?,
         Format::Name => found.iter().try_for_each(|one| out.line(one.name.escape_debug()))?,
-        Format::Table | Format::Wide if found.is_empty() => out.note("Nothing was found."),
+        Format::Table | Format::Wide if found.is_empty() => out.note("No results found."),
         Format::Table | Format::Wide => {
             let rows = found.into_iter().map(|one| vec![one.name, one.description]).collect();
             out.bytes(table::plain(&["NAME", "DESCRIPTION"], rows).as_bytes())?;
@@ -167,23 +178,23 @@ pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Out) ->
 }
 
 async fn pull_one(client: &Client, request: &PullRequest, out: &mut Out) -> anyhow::Result<Image> {
-    let what = format!("pull {}", request.reference);
+    let what = format!("pulling {}", request.reference);
     let news = client.call(async |channel| RegistriesClient::new(channel).pull(request.clone()).await).await;
     let pulling = async |out: &mut Out| follow(news?, &what, out).await;
-    crate::wait::within(client, "the pull", out, pulling).await.context(what)
+    crate::wait::within(client, "waiting for the pull", out, pulling).await.context(what)
 }
 
-/// Shows how a pull or a push goes, until it is done.
+/// Shows the progress of a pull or push until it completes. `what` prefixes each progress line.
 async fn follow(mut news: Streaming<ImageNews>, what: &str, out: &mut Out) -> anyhow::Result<Image> {
     let mut line = Waiting::new(out);
     let mut next_line = Instant::now();
     loop {
         let next = news.message().await.map_err(|status| CallError::Refused(status.into()))?;
-        match next.context("the scheduler has ended its answer early; try again")?.news {
+        match next.context("the scheduler closed the stream unexpectedly; try again")?.news {
             Some(News::Done(image)) => return Ok(image),
             Some(News::Note(note)) => line.keep(out, &format!("{what}: {}", printable(&note, ""))),
             Some(News::Progress(ImageProgress { total_bytes: 0, .. })) => {
-                line.say(out, format!("{what}: asking the registry"))
+                line.say(out, format!("{what}: contacting the registry"))
             }
             Some(News::Progress(ImageProgress { done_bytes, total_bytes }))
                 if out.is_live() || done_bytes == total_bytes || Instant::now() >= next_line =>

@@ -1,4 +1,4 @@
-//! `local ports`: has the published ports of a local cluster answer at the machine's own `localhost`.
+//! `local ports`: forwards the published ports of a local cluster to the host's `localhost`.
 
 use crate::client::Client;
 use crate::connection::Connection;
@@ -18,46 +18,47 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// How long a node may take to accept a connection.
+/// Timeout for one connection attempt to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to try again if no node accepts: the port may have been published, or its task replaced, a moment ago.
+/// How long to retry if no node accepts the connection. The port may have just been published, or its task
+/// just replaced.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The pause before the nodes are tried again.
+/// Delay between rounds of connection attempts.
 const DIAL_PAUSE: Duration = Duration::from_millis(50);
-/// The pause before a port is tried again that another program has.
+/// Delay before retrying to bind a port that another process is using.
 const BIND_PAUSE: Duration = Duration::from_secs(5);
-/// The pause before the schedulers are asked again.
+/// Delay before reopening the workload watch.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The way into a cluster.
+/// Opens connections to the published ports of a local cluster's nodes.
 struct Door {
-    /// The namespace of the machine that is no node.
+    /// Path of the client machine's network namespace, from which connections are opened.
     client: PathBuf,
     nodes: Vec<Member>,
-    /// The place in `nodes` of the one that has accepted last.
+    /// Index in `nodes` of the node that last accepted a connection.
     last: AtomicUsize,
 }
 
-/// Serves until it is killed.
+/// Forwards published ports until the process is killed.
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let layout = cluster.layout();
-    let client = Member::parse("client").context("each cluster has a client")?;
+    let client = Member::parse("client").context("local cluster has no client member")?;
     let nodes = (1..=layout.nodes).map(Member::node).collect();
     let door = Arc::new(Door { client: layout.netns(client), nodes, last: AtomicUsize::new(0) });
     let mut open = BTreeMap::new();
     loop {
-        // While the cluster begins there is no scheduler.
+        // There is no scheduler socket yet while the cluster is starting.
         if let Some(socket) = sockets(&layout.dir).into_iter().next() {
             let connection = Connection { socket: Some(socket), ..Connection::default() };
             if let Err(error) = follow(&Client::new(&connection)?, &door, &mut open).await {
-                eprintln!("ask a scheduler which ports are published: {error:#}");
+                eprintln!("failed to watch workloads for published ports: {error:#}");
             }
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
-/// Opens and closes ports as workloads publish them.
+/// Watches workloads, and starts or stops listeners to match their published ports.
 async fn follow(client: &Client, door: &Arc<Door>, open: &mut BTreeMap<u16, JoinHandle<()>>) -> Result<()> {
     let mut workloads = Watch::open(client, Kind::Workload, "").await?;
     let mut published: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
@@ -96,32 +97,32 @@ async fn serve(port: u16, door: Arc<Door>) {
     let listener = loop {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
             Ok(listener) => break listener,
-            Err(error) => eprintln!("port {port} of the cluster doesn't answer at localhost: {error}"),
+            Err(error) => eprintln!("failed to listen on localhost:{port}: {error}"),
         }
         tokio::time::sleep(BIND_PAUSE).await;
     };
-    eprintln!("port {port} answers at localhost");
+    eprintln!("forwarding localhost:{port} to the cluster");
     while let Ok((mut stream, _)) = listener.accept().await {
         let door = door.clone();
         tokio::spawn(async move {
             let dialled = tokio::task::spawn_blocking(move || door.dial(port)).await;
             match dialled.map_err(anyhow::Error::from).and_then(|dialled| dialled) {
-                // Either end may go as it likes.
+                // Ignore errors: either side may close the connection at any time.
                 Ok(mut inside) => drop(copy_bidirectional(&mut stream, &mut inside).await),
-                Err(error) => eprintln!("port {port}: {error:#}"),
+                Err(error) => eprintln!("failed to forward port {port}: {error:#}"),
             }
         });
     }
 }
 
 impl Door {
-    /// Connects to a published port of a node that accepts.
+    /// Connects to a published port on any node that accepts the connection.
     fn dial(&self, port: u16) -> Result<TcpStream> {
         let ends = Instant::now() + PATIENCE;
         let connect = || loop {
             match self.try_all(port) {
                 Some(stream) => return Ok(stream),
-                None if Instant::now() > ends => bail!("no node accepts"),
+                None if Instant::now() > ends => bail!("no node accepted the connection"),
                 None => std::thread::sleep(DIAL_PAUSE),
             }
         };
@@ -130,7 +131,7 @@ impl Door {
         Ok(TcpStream::from_std(stream)?)
     }
 
-    /// Tries each node, the one that has accepted last first.
+    /// Tries each node once, starting with the one that last accepted a connection.
     fn try_all(&self, port: u16) -> Option<std::net::TcpStream> {
         let count = self.nodes.len();
         let mut order = (0..count).map(|node| (self.last.load(Ordering::Relaxed) + node) % count);

@@ -1,4 +1,4 @@
-//! `local status`: shows each scheduler and node on a line.
+//! `local status`: prints one row for each scheduler and node of a local cluster.
 
 use crate::output::{Format, Out};
 use anyhow::Result;
@@ -6,22 +6,22 @@ use dray_local::{Cluster, Layout, Member, State};
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// What is shown of a member.
+/// The status of one member of a local cluster.
 #[derive(Debug, Serialize)]
 struct Line {
     name: String,
     health: &'static str,
-    /// The id of the member's process, if that runs.
+    /// PID of the member's process, if it is running.
     pid: Option<i32>,
     address: String,
-    /// Whether the member is connected to the others.
+    /// Whether the member is connected to the cluster network.
     connected: bool,
     /// The name of the member's network namespace for `ip netns exec`.
     netns: String,
     log: String,
 }
 
-/// Shows all members. The exit code is 1 if one of them doesn't work.
+/// Prints the status of all members. The exit code is 1 if any is unhealthy or disconnected.
 pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Out) -> Result<ExitCode> {
     let states = cluster.look().await?;
     let lines: Vec<Line> =

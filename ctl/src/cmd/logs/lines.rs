@@ -1,16 +1,16 @@
-//! Puts long lines together again. A node sends them in pieces, of which the last ends with the line break.
+//! Reassembles long log lines. A node sends them in fragments, the last of which ends with a newline.
 
 use dray_proto::v1::{LogLine, Stream};
 
-/// A line is given out when it has so many bytes, so that a line without an end can't take all memory.
+/// Length at which an unterminated line is emitted anyway, to bound memory use.
 const LINE_BYTES_MAX: usize = 64 << 20;
 
-/// The lines of one log that have begun and not ended: one for each stream, with its time.
+/// Buffers the incomplete line of each stream of a log, with its timestamp.
 #[derive(Default)]
 pub(super) struct Lines(std::collections::BTreeMap<Stream, (u64, Vec<u8>)>);
 
 impl Lines {
-    /// Takes a piece, and returns the line that it ends.
+    /// Appends a fragment, and returns the line if it is now complete.
     pub(super) fn add(&mut self, piece: &LogLine) -> Option<LogLine> {
         let (_, text) = self.0.entry(piece.stream()).or_insert((piece.at_ms, Vec::new()));
         text.extend_from_slice(&piece.text);
@@ -18,7 +18,7 @@ impl Lines {
         if is_whole { self.0.remove_entry(&piece.stream()).map(ended) } else { None }
     }
 
-    /// Ends the lines that the container hasn't ended.
+    /// Returns the remaining incomplete lines, each terminated with a newline.
     pub(super) fn rest(self) -> impl Iterator<Item = LogLine> {
         self.0.into_iter().map(ended)
     }

@@ -1,5 +1,5 @@
-//! What becomes of a task after its move was aborted. The log says "aborted" at once, but only the source can let the task run
-//! again, and that may take minutes.
+//! Reports the state of a task after an aborted migration. The Raft log records the abort immediately, but
+//! only the source node can thaw the task, which may take minutes.
 
 use crate::client::Client;
 use crate::object::{self, Kind, Object, is_running, task_status};
@@ -11,7 +11,7 @@ use tonic::Code;
 
 const THAW_LOOK_PAUSE: Duration = Duration::from_millis(100);
 
-/// Waits until the source has let go of the task, or is no longer heard from.
+/// Waits until the source node has released the task, or has stopped sending heartbeats.
 pub(super) async fn until_let_go(
     client: &Client,
     migration: &Migration,
@@ -25,21 +25,21 @@ pub(super) async fn until_let_go(
             && !task.silent
     };
     while task(client, migration).await?.is_some_and(is_held) {
-        waiting.say(out, format!("{}: waiting until {} lets it run on", migration.task, migration.source));
+        waiting.say(out, format!("{}: waiting for {} to resume the task", migration.task, migration.source));
         tokio::time::sleep(THAW_LOOK_PAUSE).await;
     }
     Ok(())
 }
 
-/// Says how the task does now: `runs on node-1 as before`.
+/// Describes the task's current state, such as `is still running on node-1`.
 pub(super) async fn fate(client: &Client, migration: &Migration) -> anyhow::Result<String> {
     let Some(task) = task(client, migration).await? else { return Ok("was deleted".into()) };
     let began_ms = migration.history.first().map_or(0, |time| time.at_ms);
     let is_same_run =
         task.epoch == migration.epoch && task.last_exit.is_none_or(|exit| exit.at_ms < began_ms);
     Ok(match (is_running(&task), is_same_run) {
-        (true, true) => format!("runs on {} as before", task.node),
-        (true, false) => format!("runs on {}, but was started anew or moved meanwhile", task.node),
+        (true, true) => format!("is still running on {}", task.node),
+        (true, false) => format!("is running on {}, but has since been restarted or migrated", task.node),
         (false, _) => format!("is {} on {}", task_status(&task), task.node),
     })
 }

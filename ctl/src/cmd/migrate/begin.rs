@@ -1,4 +1,4 @@
-//! Begins migrations: all together as a group, or each by itself.
+//! Starts migrations, either as a migration group or individually.
 
 use super::{Args, by_flag};
 use crate::client::Client;
@@ -8,17 +8,17 @@ use crate::output::Out;
 use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{CreateMigrationGroupRequest, CreateMigrationRequest, Migration};
 
-/// The migrations that have begun, and the tasks that can't move.
+/// The migrations that were started, and the tasks that were rejected.
 #[derive(Default)]
 pub(super) struct Begun {
-    /// The migrations that have begun, in the order of their tasks.
+    /// The started migrations, in task order.
     pub(super) migrations: Vec<Migration>,
-    /// The tasks that don't move, and why not.
+    /// The name of each rejected task, with the reason.
     pub(super) refused: Vec<(String, String)>,
 }
 
-/// Begins migrations. Fails if none begins. If some are refused and others begin, the
-/// refused ones are part of the result.
+/// Starts the migrations. Rejections of individual tasks are returned in the result, unless there is only one
+/// task or a group. Other errors are returned only if no migration has started.
 pub(super) async fn begin(
     args: &Args,
     tasks: &[String],
@@ -35,7 +35,7 @@ pub(super) async fn begin(
             Ok(migration) => begun.migrations.push(migration),
             Err(error @ CallError::Refused(_)) if tasks.len() > 1 => begun.refuse(task, &error),
             Err(error) if begun.migrations.is_empty() => return Err(error.into()),
-            // No scheduler answers, and the requests for the other tasks would only wait as long again.
+            // No scheduler responded, so the remaining requests would time out too.
             Err(error) => {
                 tasks[at..].iter().for_each(|task| begun.refuse(task, &error));
                 break;
@@ -50,20 +50,20 @@ impl Begun {
         self.refused.push((task.to_owned(), why.to_string()));
     }
 
-    /// Prints which tasks were refused, and which migrations have begun all the same.
+    /// Prints the rejected tasks, and the migrations that started regardless.
     pub(super) fn warn(&self, out: &mut Out) {
         for (task, why) in &self.refused {
-            out.warning(format_args!("{task} does not move: {why}"));
+            out.warning(format_args!("cannot migrate {task}: {why}"));
         }
         let names: Vec<String> =
             self.migrations.iter().map(|migration| format!("migration/{}", migration.name)).collect();
         match (self.refused.is_empty(), names.is_empty()) {
             (true, _) => {}
-            (false, true) => out.note("no migration has begun"),
+            (false, true) => out.note("no migrations were started"),
             (false, false) => {
                 let names = names.join(", ");
                 out.note(format_args!(
-                    "these migrations have begun all the same: {names}; `clusterctl cancel` cancels one"
+                    "these migrations were still started: {names}; use `clusterctl cancel` to cancel them"
                 ));
             }
         }
@@ -82,7 +82,7 @@ async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Resul
     client.call(create).await.map_err(by_flag)
 }
 
-/// Begins the migrations of a group: all of them, or none.
+/// Starts a migration group atomically: either all migrations start or none does.
 pub(super) async fn create_group(
     args: &Args,
     tasks: &[String],

@@ -1,4 +1,4 @@
-//! Shows the progress of migrations until they have ended.
+//! Shows the progress of migrations until they finish.
 
 use super::{aborted, path};
 use crate::client::Client;
@@ -17,17 +17,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tonic::Status;
 
-/// How long to wait for the sources' clean-up after the tasks have moved.
+/// How long to wait for the source nodes to clean up after the tasks have migrated.
 const CLEANING: Duration = Duration::from_secs(10);
 
-/// Shows progress until all migrations have ended. Returns `None` after Ctrl-C.
+/// Shows progress until all migrations have finished. Returns `None` on Ctrl-C.
 pub(in crate::cmd) async fn until_ended(
     begun: &[Migration],
     client: &Client,
     out: &mut Out,
 ) -> anyhow::Result<Option<Vec<Migration>>> {
     let names: Vec<&str> = begun.iter().map(|migration| migration.name.as_str()).collect();
-    let what = format!("migration/{} goes on; waiting for it", names.join(", "));
+    let what = format!("waiting for migration/{} (still in progress)", names.join(", "));
     let over = within(client, &what, out, async |out| {
         let ended = until_over(client, &names, out).await?;
         for migration in ended.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted) {
@@ -40,8 +40,8 @@ pub(in crate::cmd) async fn until_ended(
         for migration in begun {
             let name = &migration.name;
             out.note(format_args!(
-                "migration/{name} goes on: {}; `clusterctl cancel {name}` cancels it, \
-                 `clusterctl describe migration {name}` shows its progress",
+                "migration/{name} is still in progress: {}; run `clusterctl cancel {name}` to cancel it, \
+                 or `clusterctl describe migration {name}` to see its progress",
                 path(migration)
             ));
         }
@@ -49,13 +49,13 @@ pub(in crate::cmd) async fn until_ended(
     Ok(ended)
 }
 
-/// The exit code after these migrations: 1 if one was aborted.
+/// Returns the exit code for finished migrations: 1 if any was aborted.
 pub(in crate::cmd) fn exit_code(ended: &[Migration]) -> ExitCode {
     let aborted = ended.iter().any(|migration| migration.phase() == MigrationPhase::Aborted);
     if aborted { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Prints how migrations have ended.
+/// Prints the outcome of each migration.
 pub(in crate::cmd) async fn sum_up(
     client: &Client,
     ended: &[Migration],
@@ -68,15 +68,15 @@ pub(in crate::cmd) async fn sum_up(
     Ok(())
 }
 
-/// Shows progress until all migrations have ended and their sources have cleaned up.
+/// Shows progress until all migrations have finished and their source nodes have cleaned up.
 async fn until_over(client: &Client, names: &[&str], out: &mut Out) -> anyhow::Result<Vec<Migration>> {
     let mut watch = Watch::open(client, Kind::Migration, "").await?;
     let mut phases = Phases::new(out, names.len() > 1);
     let mut last: BTreeMap<String, Migration> = BTreeMap::new();
     loop {
-        // Dropping `next` loses nothing: it holds no change across an await.
+        // Cancel-safe: `next` holds no change across an await.
         let change = match tokio::time::timeout(CLEANING, watch.next()).await {
-            Ok(change) => change.context("following the migration")?,
+            Ok(change) => change.context("failed to watch the migration")?,
             Err(_) if all(names, &last, runs) => break,
             Err(_) => continue,
         };
@@ -94,7 +94,7 @@ async fn until_over(client: &Client, names: &[&str], out: &mut Out) -> anyhow::R
         }
     }
     let missing =
-        |name| CallError::Refused(Refusal::from(Status::not_found(format!("there is no migration {name}"))));
+        |name| CallError::Refused(Refusal::from(Status::not_found(format!("migration {name} not found"))));
     let found = names.iter().map(|name| last.remove(*name).ok_or_else(|| missing(name)));
     Ok(found.collect::<Result<_, _>>()?)
 }
@@ -107,12 +107,13 @@ fn is_over(migration: &Migration) -> bool {
     matches!(migration.phase(), MigrationPhase::Cleaned | MigrationPhase::Aborted)
 }
 
-/// Whether only the source's clean-up is left.
+/// Whether the migration is complete except possibly for cleanup on the source node.
 fn runs(migration: &Migration) -> bool {
     crate::output::migration::is_over(migration)
 }
 
-/// Prints how a migration has ended, on one line. With `wide`, prints tables of its phases and steps before it.
+/// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases, rounds, steps
+/// and statistics.
 async fn summary(client: &Client, migration: &Migration, wide: bool, out: &mut Out) -> anyhow::Result<()> {
     if wide {
         for table in [phases(migration), rounds(migration), steps(migration), figures(migration)] {
@@ -126,14 +127,14 @@ async fn summary(client: &Client, migration: &Migration, wide: bool, out: &mut O
         MigrationPhase::Aborted => {
             out.warning(format_args!("migration/{name} was aborted: {}", reason(failure)));
             if failure.lines().nth(1).is_some() {
-                out.note(format_args!("`clusterctl describe migration {name}` shows the end of CRIU's log"));
+                out.note(format_args!("run `clusterctl describe migration {name}` to see the end of the CRIU log"));
             }
             let fate = aborted::fate(client, migration).await?;
             out.line(format_args!("task/{task} {fate}"))?;
             return Ok(());
         }
         MigrationPhase::Resumed | MigrationPhase::Filled => {
-            out.warning(format_args!("{source} still has files of the task, and removes them when it can"));
+            out.warning(format_args!("{source} has not removed the task's files yet; it will clean them up later"));
         }
         MigrationPhase::Unspecified
         | MigrationPhase::Requested
@@ -148,8 +149,8 @@ async fn summary(client: &Client, migration: &Migration, wide: bool, out: &mut O
     }
     let stood = match migration.freeze_us {
         0 => String::new(),
-        freeze_us => format!("; it stood still for {}", micros(freeze_us)),
+        freeze_us => format!(" (frozen for {})", micros(freeze_us)),
     };
-    out.line(format_args!("task/{task} runs on {target}{stood}"))?;
+    out.line(format_args!("task/{task} migrated to {target}{stood}"))?;
     Ok(())
 }

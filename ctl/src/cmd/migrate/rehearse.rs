@@ -1,4 +1,4 @@
-//! `migrate --dry-run`: says what prevents a migration, and what the migration would cost.
+//! `migrate --dry-run`: reports migration blockers and the estimated cost of a migration.
 
 use super::begin::create_group;
 use super::{Args, by_flag};
@@ -13,7 +13,7 @@ use dray_proto::v1::migrations_client::MigrationsClient;
 use dray_proto::v1::{CreateMigrationRequest, Engine, Estimate, MigrationTerms, PreflightMigrationResponse};
 use std::process::ExitCode;
 
-/// Asks the schedulers about every task, and about the group as a whole.
+/// Runs the preflight checks for each task and, with `--group`, for the group as a whole.
 pub(super) async fn run(
     args: &Args,
     tasks: &[String],
@@ -35,7 +35,7 @@ pub(super) async fn run(
     }
     let blocked = answers.iter().any(|(_, answer)| is_blocked(answer));
     if args.group && !blocked {
-        // Each task could move by itself. Only the scheduler knows whether all can move together.
+        // Each task can migrate individually, but only the scheduler knows whether they can as a group.
         create_group(args, tasks, target, client, true).await?;
     }
     let views: Vec<_> = answers.iter().map(|(task, answer)| PreflightView::of(task, answer)).collect();
@@ -55,8 +55,8 @@ fn is_blocked(answer: &PreflightMigrationResponse) -> bool {
 
 fn show(out: &mut Out, task: &str, answer: &PreflightMigrationResponse) -> anyhow::Result<()> {
     let to = if answer.target.is_empty() { String::new() } else { format!(" to {}", answer.target) };
-    let could = if is_blocked(answer) { "could not begin" } else { "could begin" };
-    out.line(format_args!("{task} from {}{to} {could} (dry run)", answer.source))?;
+    let could = if is_blocked(answer) { "cannot be migrated" } else { "can be migrated" };
+    out.line(format_args!("{task} {could} from {}{to} (dry run)", answer.source))?;
     if let Some(agreed) = &answer.terms {
         out.line(format_args!("  {}", terms(agreed)))?;
     }
@@ -74,7 +74,7 @@ fn show(out: &mut Out, task: &str, answer: &PreflightMigrationResponse) -> anyho
     Ok(())
 }
 
-/// What a migration would cost, as far as that is known.
+/// Formats the known parts of a migration's cost estimate, one per line.
 fn costs(estimate: &Estimate, agreed: &MigrationTerms) -> Vec<String> {
     let mut lines = vec![format!(
         "{} with {} of memory, {} of files",
@@ -85,12 +85,12 @@ fn costs(estimate: &Estimate, agreed: &MigrationTerms) -> Vec<String> {
     if estimate.bandwidth_bytes_per_s > 0 {
         let dirty = match estimate.dirty_bytes_per_s {
             0 => String::new(),
-            rate => format!("; the task changes {}/s", bytes(rate)),
+            rate => format!("; dirty rate {}/s", bytes(rate)),
         };
-        lines.push(format!("about {}/s to the target{dirty}", bytes(estimate.bandwidth_bytes_per_s)));
+        lines.push(format!("bandwidth: about {}/s{dirty}", bytes(estimate.bandwidth_bytes_per_s)));
     }
     if estimate.precopy_us > 0 {
-        lines.push(format!("copying while it runs: about {}", micros(estimate.precopy_us)));
+        lines.push(format!("pre-copy: about {}", micros(estimate.precopy_us)));
     }
     if estimate.freeze_us > 0 {
         lines.push(freeze(estimate, agreed));
@@ -98,19 +98,19 @@ fn costs(estimate: &Estimate, agreed: &MigrationTerms) -> Vec<String> {
     lines
 }
 
-/// How long the task would be frozen. This is known only if all memory is copied during the freeze; otherwise it also
-/// depends on how much the task changes.
+/// Formats the estimated freeze time. The estimate is complete only for stop-and-copy; otherwise it is a
+/// lower bound, because the freeze time also depends on the task's dirty rate.
 fn freeze(estimate: &Estimate, agreed: &MigrationTerms) -> String {
     let (took, budget) = (micros(estimate.freeze_us), setting(agreed.downtime_budget_ms));
     let fits = estimate.freeze_us <= agreed.downtime_budget_ms.saturating_mul(1000);
     match (agreed.engine() == Engine::None, fits) {
-        (true, true) => format!("freeze: about {took}, within the budget of {budget}"),
-        (true, false) => format!("freeze: about {took}, more than the budget of {budget}"),
+        (true, true) => format!("freeze time: about {took}, within the {budget} budget"),
+        (true, false) => format!("freeze time: about {took}, exceeds the {budget} budget"),
         (false, true) => format!(
-            "freeze: at least about {took} of the budget of {budget}; how much the task changes is known only once it \
-             is copied"
+            "freeze time: at least {took} of the {budget} budget; the rest depends on the dirty rate, which is \
+             measured during pre-copy"
         ),
-        (false, false) => format!("freeze: at least about {took}, more than the budget of {budget}"),
+        (false, false) => format!("freeze time: at least {took}, exceeds the {budget} budget"),
     }
 }
 
@@ -127,14 +127,14 @@ mod tests {
 
     #[test]
     fn a_freeze_is_promised_only_where_it_is_known() {
-        check(Engine::None, 60_000, "freeze: about 60.0 ms, within the budget of 100ms");
-        check(Engine::None, 900_000, "freeze: about 900 ms, more than the budget of 100ms");
+        check(Engine::None, 60_000, "freeze time: about 60.0 ms, within the 100ms budget");
+        check(Engine::None, 900_000, "freeze time: about 900 ms, exceeds the 100ms budget");
         check(
             Engine::WriteProtect,
             60_000,
-            "freeze: at least about 60.0 ms of the budget of 100ms; how much the task changes is known only once it is \
-             copied",
+            "freeze time: at least 60.0 ms of the 100ms budget; the rest depends on the dirty rate, which is \
+             measured during pre-copy",
         );
-        check(Engine::SoftDirty, 900_000, "freeze: at least about 900 ms, more than the budget of 100ms");
+        check(Engine::SoftDirty, 900_000, "freeze time: at least 900 ms, exceeds the 100ms budget");
     }
 }

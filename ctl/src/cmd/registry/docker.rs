@@ -1,4 +1,4 @@
-//! Finds the login that Docker has for a registry: from its credential helper, or from its `config.json`.
+//! Looks up Docker's credentials for a registry, from a credential helper or `config.json`.
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -8,19 +8,19 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// The name under which Docker stores the login of Docker Hub.
+/// The key under which Docker stores the credentials for Docker Hub.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 
-/// The user name and the password that Docker would use for a registry.
+/// Returns the username and password that Docker would use for a registry.
 pub(super) fn credentials(host: &str) -> Result<(String, String)> {
     let home = || Some(std::env::home_dir()?.join(".docker"));
     let dir = std::env::var_os("DOCKER_CONFIG")
         .map(PathBuf::from)
         .or_else(home)
-        .context("there is no home directory")?;
+        .context("failed to determine the home directory; set DOCKER_CONFIG")?;
     let file = dir.join("config.json");
     let find = || find(&serde_json::from_slice(&std::fs::read(&file)?)?, host, ask_helper);
-    find().with_context(|| format!("failed to get the login of {host} from {}", file.display()))
+    find().with_context(|| format!("failed to get the credentials for {host} from {}", file.display()))
 }
 
 fn find(config: &Value, host: &str, ask: impl Fn(&str, &str) -> Result<Value>) -> Result<(String, String)> {
@@ -29,31 +29,31 @@ fn find(config: &Value, host: &str, ask: impl Fn(&str, &str) -> Result<Value>) -
     if let Some(helper) = helper.filter(|name| !name.is_empty()) {
         let answer = ask(helper, key)?;
         let field =
-            |name| answer[name].as_str().with_context(|| format!("the helper's answer has no {name}"));
+            |name| answer[name].as_str().with_context(|| format!("the credential helper's response has no {name} field"));
         ensure!(
             field("Username")? != "<token>",
-            "it is an identity token, which Dray can't use; log in with --username"
+            "identity tokens are not supported; log in with --username"
         );
         return Ok((field("Username")?.into(), field("Secret")?.into()));
     }
-    let stored = config["auths"][key]["auth"].as_str().context("there is none; run `docker login` first")?;
+    let stored = config["auths"][key]["auth"].as_str().context("no credentials found; run `docker login` first")?;
     let stored = String::from_utf8(BASE64_STANDARD.decode(stored)?)?;
-    let (username, password) = stored.split_once(':').context("`auth` is not USER:PASSWORD")?;
-    ensure!(!password.is_empty(), "it has no password; log in with --username");
+    let (username, password) = stored.split_once(':').context("invalid `auth` entry: expected USER:PASSWORD")?;
+    ensure!(!password.is_empty(), "the stored credentials have no password; log in with --username");
     Ok((username.into(), password.into()))
 }
 
-/// Runs `docker-credential-HELPER get`, which reads the registry's name and prints JSON.
+/// Runs `docker-credential-HELPER get`, which reads the registry name from stdin and prints JSON.
 fn ask_helper(helper: &str, key: &str) -> Result<Value> {
     let program = format!("docker-credential-{helper}");
     let mut command = Command::new(&program);
     let child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     let mut child = child.with_context(|| format!("failed to run {program}"))?;
-    // A helper that exits without reading says why below.
+    // Ignore write errors: if the helper exits early, its output is reported below.
     let _ = child.stdin.take().map(|mut input| input.write_all(key.as_bytes()));
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stdout).trim());
-    serde_json::from_slice(&output.stdout).with_context(|| format!("{program} printed no JSON"))
+    serde_json::from_slice(&output.stdout).with_context(|| format!("{program} returned invalid JSON"))
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! Flags of `run` that take what `docker run` takes.
+//! Parsers for the `run` flags that accept `docker run` syntax.
 
 use anyhow::Context;
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_proto::v1::EnvVar;
 use std::path::PathBuf;
 
-/// Reads a size as manifests write it (`64Mi`, `64M`), or with one of Docker's binary units (`64m`, `2g`, `512mb`).
+/// Parses a memory size in manifest units (`64Mi`, `64M`) or Docker's binary units (`64m`, `2g`, `512mb`).
 pub(super) fn memory(text: &str) -> Result<MemoryBytes, QuantityError> {
     text.parse().or_else(|error| {
         let lower = text.to_ascii_lowercase();
@@ -15,7 +15,7 @@ pub(super) fn memory(text: &str) -> Result<MemoryBytes, QuantityError> {
     })
 }
 
-/// The variables of `--env-file` and then those of `--env`. Of several with one name, the last counts.
+/// Merges the variables from `--env-file` and then `--env`. The last definition of a name wins.
 pub(super) fn environment(files: &[PathBuf], flags: &[String]) -> anyhow::Result<Vec<EnvVar>> {
     let mut all = Vec::new();
     for file in files {
@@ -23,7 +23,7 @@ pub(super) fn environment(files: &[PathBuf], flags: &[String]) -> anyhow::Result
             std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
         let lines =
             text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        // As in Docker, quotes belong to the value, and a bare name that isn't set here is left out.
+        // As in Docker, quotes are part of the value, and a bare name that isn't set locally is skipped.
         all.extend(lines.filter_map(|line| super::variable(line).ok()));
     }
     for flag in flags {

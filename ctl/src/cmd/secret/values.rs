@@ -1,4 +1,5 @@
-//! Reads the values of a secret from files, arguments and standard input. No error here contains a value.
+//! Reads the values of a secret or config from files, arguments and stdin. Error messages never include a
+//! value.
 
 use anyhow::{Context as _, Result, ensure};
 use dray_model::secret::Entries;
@@ -8,22 +9,24 @@ use std::fs::{self, File};
 use std::io::{IsTerminal as _, Read, stdin};
 use std::path::Path;
 
-/// What a terminal sends for Ctrl-C.
+/// The byte that a terminal sends for Ctrl-C.
 const CTRL_C: u8 = 3;
-/// The longest line that a terminal passes on (termios(3)).
+/// Maximum line length of a terminal in canonical mode (termios(3)).
 const LINE_BYTES_MAX: usize = 4096;
 
-/// Where the values come from.
+/// Flags that specify the sources of the values.
 #[derive(Debug, clap::Args)]
 #[group(id = "values", required = true)]
 pub(super) struct Args {
-    /// A file, byte for byte; its name is the key unless you give one. A directory gives a key for each file
+    /// Read a value from a file, keyed by the file name unless KEY is given. A directory adds one key per
+    /// file
     #[arg(long, value_name = "[KEY=]PATH")]
     from_file: Vec<String>,
-    /// A value on the command line, where the shell's history and other users of this machine see it
+    /// Set a literal value. It is visible in the shell history and to other users of this machine
     #[arg(long, value_name = "KEY=VALUE")]
     from_literal: Vec<String>,
-    /// Standard input. A single line loses its line break; a terminal doesn't show what you type
+    /// Read the value of KEY from stdin. The trailing newline of a single line is removed, and terminal input
+    /// is not echoed
     #[arg(long, value_name = "KEY")]
     from_stdin: Option<String>,
 }
@@ -35,15 +38,15 @@ impl Args {
             pairs.extend(files(argument)?);
         }
         for literal in &self.from_literal {
-            let (key, value) = literal.split_once('=').context("write --from-literal KEY=VALUE")?;
+            let (key, value) = literal.split_once('=').context("invalid --from-literal: must be KEY=VALUE")?;
             pairs.push((key.to_owned(), value.into()));
         }
         if let Some(key) = &self.from_stdin {
-            pairs.push((key.clone(), input(key).context("read standard input")?));
+            pairs.push((key.clone(), input(key).context("failed to read the value from stdin")?));
         }
         let mut entries = Entries::new();
         for (key, value) in pairs {
-            ensure!(entries.insert(key.clone(), value).is_none(), "the key {key:?} is given twice");
+            ensure!(entries.insert(key.clone(), value).is_none(), "duplicate key {key:?}");
         }
         Ok(entries)
     }
@@ -55,7 +58,7 @@ fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
     match argument.split_once('=') {
         Some((key, path)) => Ok(vec![(key.into(), file(path.as_ref())?)]),
         None if Path::new(argument).is_dir() => {
-            let entries = fs::read_dir(argument).with_context(|| format!("list {argument}"))?;
+            let entries = fs::read_dir(argument).with_context(|| format!("failed to read directory {argument}"))?;
             entries.map(|entry| named(&entry?.path())).collect()
         }
         None => Ok(vec![named(argument.as_ref())?]),
@@ -63,13 +66,13 @@ fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 fn file(path: &Path) -> Result<Vec<u8>> {
-    File::open(path).map_err(Into::into).and_then(limited).with_context(|| format!("read {}", path.display()))
+    File::open(path).map_err(Into::into).and_then(limited).with_context(|| format!("failed to read {}", path.display()))
 }
 
 fn limited(from: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     from.take(SECRET_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    ensure!(bytes.len() <= SECRET_BYTES_MAX, "a value has at most {} KiB", SECRET_BYTES_MAX >> 10);
+    ensure!(bytes.len() <= SECRET_BYTES_MAX, "value exceeds the limit of {} KiB", SECRET_BYTES_MAX >> 10);
     Ok(bytes)
 }
 
@@ -77,12 +80,13 @@ fn limited(from: impl Read) -> Result<Vec<u8>> {
 fn input(prompt: &str) -> Result<Vec<u8>> {
     let bytes = if stdin().is_terminal() { typed(prompt)? } else { limited(stdin())? };
     let value = without_line_break(&bytes);
-    // Most often the command before the pipe has failed.
+    // Empty input usually means that the previous command in the pipeline failed.
     ensure!(!value.is_empty(), "the value is empty");
     Ok(value.to_vec())
 }
 
-/// Reads a line that the terminal doesn't show. Ctrl-C ends the line instead of the program, so the terminal is always restored.
+/// Prompts for a line with echo disabled. Ctrl-C ends the line instead of raising SIGINT, so the terminal is
+/// always restored.
 fn typed(prompt: &str) -> Result<Vec<u8>> {
     let before = tcgetattr(stdin())?;
     let mut silent = before.clone();
@@ -93,16 +97,17 @@ fn typed(prompt: &str) -> Result<Vec<u8>> {
     let mut line = vec![0; LINE_BYTES_MAX];
     let length = stdin().read(&mut line);
     let unread = rustix::io::ioctl_fionread(stdin());
-    // Further lines that were pasted must not reach the shell.
+    // TCSAFLUSH discards any further pasted lines, so that they don't reach the shell.
     tcsetattr(stdin(), SetArg::TCSAFLUSH, &before)?;
     eprintln!();
     line.truncate(length?);
     ensure!(line.last() != Some(&CTRL_C), "interrupted");
-    ensure!(unread? == 0 && line.len() < LINE_BYTES_MAX, "type one short line, or use a pipe or a file");
+    ensure!(unread? == 0 && line.len() < LINE_BYTES_MAX, "terminal input must be a single short line; use a pipe or --from-file instead");
     Ok(line)
 }
 
-/// `echo` ends a password with a line break that nobody means. Several lines, or what isn't text, are a file and stay whole.
+/// Strips the trailing newline from a single line of text, such as the one `echo` adds to a password.
+/// Multi-line and binary input is returned unchanged.
 fn without_line_break(bytes: &[u8]) -> &[u8] {
     match str::from_utf8(bytes).map(|text| text.lines().collect::<Vec<_>>()).as_deref() {
         Ok([line]) => line.as_bytes(),

@@ -1,4 +1,4 @@
-//! `top nodes` and `top tasks`: what is used beside what is reserved, as the balancer sees it.
+//! `top nodes` and `top tasks`: show used and reserved resources, as seen by the balancer.
 
 use crate::client::{ANSWER_BYTES, Client};
 use crate::object::{self, Kind, Object};
@@ -22,7 +22,7 @@ const TASK_COLUMNS: [&str; 8] = [
     "RECOMMENDED",
 ];
 
-/// Lists nodes, or the one with this name.
+/// Prints the resource usage of all nodes, or of the named node.
 pub(super) async fn nodes(
     client: &Client,
     name: Option<&str>,
@@ -40,7 +40,7 @@ pub(super) async fn nodes(
     }
 }
 
-/// Lists the tasks of a workload, or all; the busiest first.
+/// Prints the resource usage of all tasks, or of one workload's tasks, busiest first.
 pub(super) async fn tasks(
     client: &Client,
     workload: Option<&str>,
@@ -53,7 +53,7 @@ pub(super) async fn tasks(
     let all = measured(client, workload.unwrap_or_default(), "").await?;
     match output {
         Listing::Table if all.is_empty() => {
-            out.note("no task has been measured yet; that takes a few seconds after its start")
+            out.note("no task metrics available yet; they appear a few seconds after a task starts")
         }
         Listing::Table => out.bytes(task_table(&all).as_bytes())?,
         Listing::Json => out.json(&json!({ "items": all.iter().map(task_view).collect::<Vec<_>>() }))?,
@@ -61,7 +61,7 @@ pub(super) async fn tasks(
     Ok(())
 }
 
-/// Fetches the usage of a workload's tasks on a node, the busiest first. An empty name stands for all.
+/// Fetches task usage, sorted by CPU in descending order. An empty `workload` or `node` matches all.
 pub(crate) async fn measured(
     client: &Client,
     workload: &str,
@@ -79,11 +79,11 @@ pub(crate) async fn measured(
     Ok(all)
 }
 
-/// The table of `top tasks`.
+/// Renders the `top tasks` table.
 pub(crate) fn task_table(tasks: &[MeasuredTask]) -> String {
     let row = |task: &MeasuredTask| {
         let (usage, reserved) = (task.usage.unwrap_or_default(), task.reserved.unwrap_or_default());
-        let limited = if usage.at_limit { " (at its limit)" } else { "" };
+        let limited = if usage.at_limit { " (at limit)" } else { "" };
         let recommended = |requests: Quantities| {
             format!("cpu: {}m, memory: {}Mi", requests.cpu_millis(), requests.memory_bytes() >> 20)
         };

@@ -1,7 +1,7 @@
-//! `volume backup` and `restore`: volumes in a repository of restic.
+//! `volume backup` and `volume restore`: store volumes in a restic repository.
 //!
-//! restic encrypts, stores what has changed since the last backup, and knows directories, S3 and other places. It runs here, so
-//! the key never leaves this machine.
+//! restic provides encryption, incremental storage, and backends such as local directories and S3. It runs on
+//! the client, so the key never leaves this machine.
 
 use super::file::{receive, say_imported, send};
 use super::list;
@@ -19,79 +19,88 @@ use tokio::process::{Child, ChildStdin, Command};
 
 pub(super) const BACKUP_EXAMPLES: &str = "\
 Examples:
+  # Create a repository and take the first backup
   export RESTIC_PASSWORD_FILE=~/backup.key
-  clusterctl volume backup db-0/data --repo /mnt/backup --init         the first time
+  clusterctl volume backup db-0/data --repo /mnt/backup --init
+
+  # Back up all volumes to S3 every 6 hours, and keep backups for 7 days
   clusterctl volume backup --all --repo s3:https://s3.example.com/dray --every 6h --keep-within 7d
 
-The tasks run on. Each backup has all volumes of a task as they were at one moment, as a power cut would have left them,
-and takes only what has changed in the repository. With --every, the command outlasts outages, and a restart makes no
-backup before one is due. clusterctl calls `restic`, which has to be installed here. It finds the
-repository's password in RESTIC_PASSWORD or RESTIC_PASSWORD_FILE, and the keys for S3 in AWS_ACCESS_KEY_ID and
-AWS_SECRET_ACCESS_KEY. `restic snapshots` lists the backups, and `restic check` reads them. Keep the password elsewhere,
-too: without it nobody can read them.";
+Tasks keep running. Each backup is a crash-consistent snapshot of all volumes of a task, and only
+changed data is added to the repository. With --every, the command retries after outages, and
+restarting it does not take a backup before one is due.
+
+Requires `restic` on this machine. restic reads the repository password from RESTIC_PASSWORD or
+RESTIC_PASSWORD_FILE, and S3 credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Use
+`restic snapshots` to list backups and `restic check` to verify them. Keep a copy of the password
+elsewhere: backups cannot be restored without it.";
 
 pub(super) const RESTORE_EXAMPLES: &str = "\
 Examples:
+  # Restore the latest backup
   clusterctl volume restore db-0/data --repo /mnt/backup
-  clusterctl volume restore db-0/data --repo /mnt/backup --snapshot 4f2c9a1b     as `restic snapshots` names it
-  clusterctl volume restore db-0/data --repo /mnt/backup --as test-0             for another workload
 
-All volumes in the backup are restored together. Nothing is overwritten: if a name is taken, the new volumes get the next
-free number, and the command prints how to give them to the task.";
+  # Restore a specific backup, by its ID from `restic snapshots`
+  clusterctl volume restore db-0/data --repo /mnt/backup --snapshot 4f2c9a1b
 
-/// By which the backups of clusters are found among others.
+  # Restore for a different task
+  clusterctl volume restore db-0/data --repo /mnt/backup --as test-0
+
+All volumes in the backup are restored together. Existing volumes are never overwritten. If a name
+is taken, the new volumes get the next free numeric suffix, and the command prints how to attach
+them to the task.";
+
+/// The restic host name that distinguishes Dray's backups from others in the repository.
 const HOST: &str = "dray";
 
-/// How soon a scheduled backup that has failed is tried again, and how soon `--all` notices a new volume.
+/// Maximum sleep with `--every`. Bounds how soon a failed backup is retried and `--all` notices a new volume.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
-/// What restic asks if there is nothing where a repository should be.
+/// Text in restic's error output when the repository doesn't exist.
 const MISSING: &str = "Is there a repository";
 
-/// The arguments of `volume backup`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Backup {
-    /// Volumes, as `get volumes` names them, or tasks. A task's volumes are always saved together
+    /// Volume or task names. All volumes of a task are always backed up together
     #[arg(value_name = "VOLUME", required_unless_present = "all")]
     names: Vec<String>,
-    /// All volumes that belong to tasks
+    /// Back up all volumes that belong to tasks
     #[arg(long, conflicts_with = "names")]
     all: bool,
-    /// The repository, as restic names it: a directory, s3:URL, sftp:HOST:DIR and others
+    /// restic repository, such as a directory, s3:URL or sftp:HOST:DIR
     #[arg(short, long, value_name = "REPO", env = "RESTIC_REPOSITORY", hide_env_values = true)]
     repo: String,
-    /// Make the repository if there is none
+    /// Create the repository if it does not exist
     #[arg(long)]
     init: bool,
-    /// Keep running, and make a backup whenever the last one is this old
+    /// Keep running, and take a backup whenever the last one reaches this age
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     every: Option<Duration>,
-    /// Delete older backups of the same volume, but keep so many
+    /// Keep this many of the latest backups of each volume and delete older ones
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Delete older backups of the same volume, but keep all that are younger than this
+    /// Keep the backups of each volume that are newer than this and delete older ones
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     keep_within: Option<Duration>,
 }
 
-/// The arguments of `volume restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// The volume or the task that was saved
+    /// Name of the volume or task that was backed up
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// The repository
+    /// restic repository, such as a directory, s3:URL or sftp:HOST:DIR
     #[arg(short, long, value_name = "REPO", env = "RESTIC_REPOSITORY", hide_env_values = true)]
     repo: String,
-    /// Which backup; the latest if it is left out
+    /// ID of the backup to restore (default: the latest)
     #[arg(long, value_name = "ID")]
     snapshot: Option<String>,
-    /// Another task for the volumes, or another name for the only one
+    /// Restore for a different task, or restore a single volume under a different name
     #[arg(long = "as", value_name = "TASK[/NAME]")]
     name_there: Option<String>,
 }
 
-/// Runs `volume backup`. With `--every`, only a mistake that shows at the start ends it.
+/// Runs `clusterctl volume backup`. With `--every`, only a usage error in the first iteration ends the loop.
 pub(super) async fn backup(args: &Backup, client: &Client, out: &mut Out) -> anyhow::Result<ExitCode> {
     let Some(every) = args.every else { return Ok(save_due(args, true, client, out).await?.0) };
     let mut is_first = true;
@@ -100,7 +109,7 @@ pub(super) async fn backup(args: &Backup, client: &Client, out: &mut Out) -> any
             Ok((_, next)) => next,
             Err(error) if is_first && error.is::<Usage>() => return Err(error),
             Err(error) => {
-                out.failure(&error.context("no backup was made; trying again"));
+                out.failure(&error.context("backup failed, will retry"));
                 every
             }
         };
@@ -109,7 +118,8 @@ pub(super) async fn backup(args: &Backup, client: &Client, out: &mut Out) -> any
     }
 }
 
-/// Saves the groups that are due. If one can't be saved, the others are saved all the same. Returns the time until the next is due.
+/// Backs up the volume groups that are due, continuing after failures. Returns the exit code and the time
+/// until the next backup is due.
 async fn save_due(
     args: &Backup,
     is_first: bool,
@@ -119,7 +129,7 @@ async fn save_due(
     let (groups, unknown) = BackupGroup::select(&list(client).await?, &args.names);
     let mut code = ExitCode::SUCCESS;
     for problem in unknown {
-        // Before the repository, so that wrong names make none.
+        // Check before opening the repository, so that a mistyped name doesn't create one.
         ensure!(!is_first, problem);
         code = out.failure(&problem.into());
     }
@@ -137,12 +147,12 @@ async fn save_due(
         let names = names.join(", ");
         match save(group, args, client, out).await {
             Ok(size) => {
-                out.line(format_args!("{names} saved: {} read", bytes(size)))?;
+                out.line(format_args!("{names} backed up: {} read", bytes(size)))?;
                 if let Err(error) = forget_expired(group, args).await {
-                    out.warning(format_args!("older backups of {names} weren't deleted: {error:#}"));
+                    out.warning(format_args!("failed to delete expired backups of {names}: {error:#}"));
                 }
             }
-            Err(error) => code = out.failure(&error.context(format!("{names} was not saved"))),
+            Err(error) => code = out.failure(&error.context(format!("failed to back up {names}"))),
         }
     }
     Ok((code, next))
@@ -153,13 +163,13 @@ async fn save(group: &BackupGroup, args: &Backup, client: &Client, out: &mut Out
     let (file, tags) = (format!("{}.volumes", name.replace('/', ".")), group.tags().join(","));
     let store = ["backup", "--quiet", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
     let mut child = start(restic(&args.repo).args(store).stdin(Stdio::piped()))?;
-    let mut stdin = child.stdin.take().context("restic has no standard input")?;
+    let mut stdin = child.stdin.take().context("failed to open restic's stdin")?;
     let received = receive_unchanged(group, &mut stdin, client, out).await;
     if let Err(error) = received {
-        // At the end of its input restic would store half a volume.
-        let status = child.try_wait().context("look at restic")?;
-        child.kill().await.context("end restic")?;
-        // Not as a cause: that restic has closed its input is no reason to end in silence.
+        // Kill restic before closing its stdin; on EOF it would store the partial volume.
+        let status = child.try_wait().context("failed to check whether restic has exited")?;
+        child.kill().await.context("failed to kill restic")?;
+        // Flatten the error: a broken pipe in the cause chain would make `clusterctl` exit silently.
         match status {
             Some(status) => bail!("restic failed: {status}"),
             None => bail!("{error:#}"),
@@ -170,7 +180,8 @@ async fn save(group: &BackupGroup, args: &Backup, client: &Client, out: &mut Out
     received
 }
 
-/// Exports a group. The export goes by name, so this checks that the name still means the volumes that the backup is tagged with.
+/// Exports a volume group to `to`. The export is by name, so afterwards this checks that the name still
+/// refers to the volumes that the backup is tagged with.
 async fn receive_unchanged(
     group: &BackupGroup,
     to: &mut ChildStdin,
@@ -178,7 +189,7 @@ async fn receive_unchanged(
     out: &mut Out,
 ) -> anyhow::Result<u64> {
     let size_bytes = receive(client, &group.name, to, out).await?;
-    ensure!(group.is_among(&list(client).await?), "{} got other volumes during the backup", group.name);
+    ensure!(group.is_among(&list(client).await?), "the volumes of {} were replaced during the backup", group.name);
     Ok(size_bytes)
 }
 
@@ -193,74 +204,75 @@ async fn forget_expired(group: &BackupGroup, args: &Backup) -> anyhow::Result<()
     ended_well(&mut start(restic(&args.repo).args(["forget", "--quiet", "--prune"]).args(ids))?).await
 }
 
-/// Runs `volume restore`.
+/// Runs `clusterctl volume restore`.
 pub(super) async fn restore(args: &Restore, client: &Client, out: &mut Out) -> anyhow::Result<()> {
     if let Some(why) = why_closed(&args.repo).await? {
-        bail!("open the repository {}: {why}", without_password(&args.repo));
+        bail!("failed to open repository {}: {why}", without_password(&args.repo));
     }
     let snapshots = list_snapshots(&args.repo).await?;
     let snapshot = choose(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms())?;
     out.line(format_args!("restoring backup {}", snapshot.describe()))?;
-    let file = snapshot.paths.first().context("the backup has no file")?;
+    let file = snapshot.paths.first().context("the backup contains no file")?;
     let mut child =
         start(restic(&args.repo).args(["dump", "--quiet", &snapshot.id, file]).stdout(Stdio::piped()))?;
-    let stdout = child.stdout.take().context("restic has no standard output")?;
+    let stdout = child.stdout.take().context("failed to open restic's stdout")?;
     let task = args.name.split_once('/').filter(|_| snapshot.volumes().len() > 1).map(|(task, _)| task);
     let name = args.name_there.as_deref().or(task).unwrap_or(&args.name);
     let sent = send(client, name, stdout).await;
-    let status = child.wait().await.context("wait for restic")?;
-    // If restic has failed, it has printed why, and the node has got too little.
+    let status = child.wait().await.context("failed to wait for restic")?;
+    // If restic failed, it has printed the reason, and the node received a truncated stream.
     let volumes =
-        sent.with_context(|| format!("restore {name} from {} ({status} of restic)", snapshot.short_id))?;
+        sent.with_context(|| format!("failed to restore {name} from backup {} (restic {status})", snapshot.short_id))?;
     say_imported(name, &volumes, out)
 }
 
-/// All backups of volumes in a repository.
+/// Lists all of Dray's volume backups in a repository.
 async fn list_snapshots(repo: &str) -> anyhow::Result<Vec<Snapshot>> {
     let child = start(restic(repo).args(["snapshots", "--json", "--host", HOST]).stdout(Stdio::piped()))?;
-    let listed = child.wait_with_output().await.context("wait for restic")?;
-    ensure!(listed.status.success(), "list the backups: restic failed: {}", listed.status);
+    let listed = child.wait_with_output().await.context("failed to wait for restic")?;
+    ensure!(listed.status.success(), "failed to list backups: restic failed: {}", listed.status);
     let snapshots: Option<Vec<Snapshot>> =
-        serde_json::from_slice(&listed.stdout).context("read restic's list")?;
+        serde_json::from_slice(&listed.stdout).context("failed to parse the output of `restic snapshots`")?;
     Ok(snapshots.unwrap_or_default())
 }
 
-/// Opens the repository, or makes it if the user wants that: an empty directory may be a disk that isn't mounted. Locks that a dead
-/// restic has left are removed.
+/// Opens the repository and removes stale locks. Creates a missing repository only with `--init`, because an
+/// empty directory may be an unmounted disk.
 async fn ensure_repository(args: &Backup, out: &mut Out) -> anyhow::Result<()> {
     let (repo, shown) = (&args.repo, without_password(&args.repo));
     let Some(why) = why_closed(repo).await? else {
         return ended_well(&mut start(restic(repo).args(["unlock", "--quiet"]).stdout(Stdio::null()))?).await;
     };
-    ensure!(why.contains(MISSING), "open the repository {shown}: {why}");
+    ensure!(why.contains(MISSING), "failed to open repository {shown}: {why}");
     if !args.init {
         let problem =
-            format!("there is no repository {shown}; if this is the right place, `--init` makes one");
+            format!("repository {shown} not found; if the location is correct, use --init to create it");
         return Err(Usage(problem).into());
     }
-    ended_well(&mut start(restic(repo).args(["init", "--quiet"]))?).await.context("make the repository")?;
-    out.note(format_args!("made the repository {shown}"));
+    ended_well(&mut start(restic(repo).args(["init", "--quiet"]))?).await.context("failed to create the repository")?;
+    out.note(format_args!("created repository {shown}"));
     Ok(())
 }
 
-/// What restic says if it can't open a repository.
+/// Tries to open a repository. Returns restic's error output on failure, and `None` on success.
 async fn why_closed(repo: &str) -> anyhow::Result<Option<String>> {
     let mut look = restic(repo);
     let look = look.args(["cat", "config"]).stdout(Stdio::null()).stderr(Stdio::piped());
-    let looked = start(look)?.wait_with_output().await.context("wait for restic")?;
+    let looked = start(look)?.wait_with_output().await.context("failed to wait for restic")?;
     let said = String::from_utf8_lossy(&looked.stderr).trim().to_owned();
     Ok((!looked.status.success()).then_some(said))
 }
 
-/// A repository's name for people: `rest:https://user:password@host/` has a password in it.
+/// Strips the credentials from a repository URL such as `rest:https://user:password@host/`, for display.
 fn without_password(repo: &str) -> String {
     let Some((scheme, rest)) = repo.split_once("://") else { return repo.to_owned() };
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     format!("{scheme}://{}{path}", host.rsplit('@').next().unwrap_or(host))
 }
 
-/// restic, which ends with this program: at the end of its input it would take half a volume for a whole one. Everybody can read
-/// its arguments, so the repository isn't among them.
+/// Builds a restic command that is killed when this process dies, because on EOF restic would store a partial
+/// volume as complete. The repository is passed in the environment, because arguments are visible to all
+/// users.
 fn restic(repo: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "restic"]).env("RESTIC_REPOSITORY", repo);
@@ -271,16 +283,16 @@ fn restic(repo: &str) -> Command {
 fn start(command: &mut Command) -> anyhow::Result<Child> {
     match command.spawn() {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(Usage("restic isn't installed here: `apt install restic`, or see https://restic.net".into())
+            Err(Usage("restic or setpriv not found; run `apt install restic util-linux`, or see https://restic.net".into())
                 .into())
         }
-        started => started.context("start restic"),
+        started => started.context("failed to start restic"),
     }
 }
 
-/// Waits for restic. What it has to say it has printed.
+/// Waits for restic and fails on a non-zero exit status. restic prints its own error details.
 async fn ended_well(child: &mut Child) -> anyhow::Result<()> {
-    let status = child.wait().await.context("wait for restic")?;
+    let status = child.wait().await.context("failed to wait for restic")?;
     ensure!(status.success(), "restic failed: {status}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `volume export` and `import`: a volume as a stream of bytes.
+//! `volume export` and `volume import`: stream volumes to and from files, stdout or stdin.
 
 use crate::client::{Client, Patience};
 use crate::error::CallError;
@@ -18,10 +18,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// How many bytes go into one message.
+/// Maximum number of volume bytes per gRPC message.
 const PIECE: usize = 256 << 10;
 
-/// Saves a volume to a file, or prints it.
+/// Exports a volume to `file`, or to stdout if there is none.
 pub(super) async fn export(
     client: &Client,
     name: &str,
@@ -31,33 +31,33 @@ pub(super) async fn export(
     let Some(path) = file else {
         ensure!(
             !std::io::stdout().is_terminal(),
-            "a volume is no text: add `-o FILE`, or send it to a program"
+            "refusing to write a volume to a terminal; use -o FILE or redirect the output"
         );
         receive(client, name, &mut opened(&std::io::stdout())?, out).await?;
         return Ok(());
     };
     let part = PathBuf::from(format!("{}.part-{}", path.display(), std::process::id()));
-    let writing = || format!("write {}", part.display());
+    let writing = || format!("failed to write {}", part.display());
     let mut file = OpenOptions::new();
     let file = file.write(true).create_new(true).mode(0o600).open(&part).await;
     let mut file = file.with_context(writing)?;
     let received = unless_interrupted(receive(client, name, &mut file, out)).await;
     let Ok(Some(size)) = received else {
-        // Nobody can use half a volume.
+        // A partial export is unusable.
         let _ = std::fs::remove_file(&part);
-        return received.and_then(|_| bail!("interrupted; nothing was written"));
+        return received.and_then(|_| bail!("interrupted; no file was written"));
     };
     file.sync_all().await.with_context(writing)?;
-    std::fs::rename(&part, path).with_context(|| format!("make {}", path.display()))?;
+    std::fs::rename(&part, path).with_context(|| format!("failed to create {}", path.display()))?;
     Ok(out.line(format_args!("volume/{name} exported: {}, {}", path.display(), bytes(size)))?)
 }
 
-/// Standard input or output as a file.
+/// Duplicates stdin or stdout as an async file.
 fn opened(stream: &impl AsFd) -> anyhow::Result<File> {
     Ok(File::from_std(std::fs::File::from(stream.as_fd().try_clone_to_owned()?)))
 }
 
-/// Makes a volume from a file, or from standard input.
+/// Imports volumes from `file`, or from stdin if there is none.
 pub(super) async fn import(
     client: &Client,
     name: &str,
@@ -66,7 +66,7 @@ pub(super) async fn import(
 ) -> anyhow::Result<()> {
     let volumes = match file {
         Some(path) => {
-            let file = File::open(path).await.with_context(|| format!("read {}", path.display()))?;
+            let file = File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?;
             send(client, name, file).await?
         }
         None => send(client, name, opened(&std::io::stdin())?).await?,
@@ -74,22 +74,22 @@ pub(super) async fn import(
     say_imported(name, &volumes, out)
 }
 
-/// Says what new volumes are called, and how their task gets them.
+/// Prints the names of the imported volumes, and how to attach them if the requested name was unavailable.
 pub(super) fn say_imported(asked: &str, volumes: &[Volume], out: &mut Out) -> anyhow::Result<()> {
     for volume in volumes {
         out.line(format_args!("volume/{} created on {}", volume.name, volume.node))?;
     }
     let renamed = volumes.first().map(|volume| volume.name.as_str()).filter(|name| *name != asked);
     if let Some((name, (wanted, _))) = renamed.and_then(|name| Some((name, name.split_once('.')?))) {
-        let others = if volumes.len() > 1 { ", which attaches all of them" } else { "" };
+        let others = if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
-            "there was something in the way of {wanted}; scale its workload to 0, and then `clusterctl volume attach {name} {wanted}`{others}"
+            "the name {wanted} was not available; to use the new volume, scale the workload to 0 and run `clusterctl volume attach {name} {wanted}`{others}"
         ));
     }
     Ok(())
 }
 
-/// Copies what a volume has to `to`. Returns how many bytes that were.
+/// Downloads a volume export into `to`. Returns its size in bytes.
 pub(super) async fn receive(
     client: &Client,
     name: &str,
@@ -101,23 +101,23 @@ pub(super) async fn receive(
     let (receiving, mut size) = (Receiving::new(out), 0);
     let broken = |status: tonic::Status| CallError::Refused(status.into());
     while let Some(chunk) =
-        chunks.message().await.map_err(broken).with_context(|| format!("export {name}"))?
+        chunks.message().await.map_err(broken).with_context(|| format!("failed to export {name}"))?
     {
-        to.write_all(&chunk.data).await.context("write what the volume has")?;
+        to.write_all(&chunk.data).await.context("failed to write the volume data")?;
         size += chunk.data.len() as u64;
         receiving.say(size);
     }
-    to.flush().await.context("write what the volume has")?;
+    to.flush().await.context("failed to write the volume data")?;
     if size == 0 {
-        bail!("the scheduler sent nothing of {name}");
+        bail!("failed to export {name}: the scheduler sent no data");
     }
     Ok(size)
 }
 
-/// What is sent can be read only once, also if the first scheduler doesn't take it.
+/// A reader shared between retries. Only one attempt can take it, because the input can't be rewound.
 type Once<R> = Arc<Mutex<Option<R>>>;
 
-/// Makes a volume of what `from` has.
+/// Uploads the export read from `from`, and returns the created volumes.
 pub(super) async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
 where
     R: AsyncRead + Unpin + Send + 'static,
@@ -127,10 +127,11 @@ where
         VolumesClient::new(channel).import(messages(name.to_owned(), Arc::clone(&from))).await
     };
     let sent = client.call_with(Patience::Short, None, send).await;
-    Ok(sent.with_context(|| format!("import {name}"))?.volumes)
+    Ok(sent.with_context(|| format!("failed to import {name}"))?.volumes)
 }
 
-/// The name, and then the content. A reader that fails ends the stream in the middle, which the node notices.
+/// Builds the import request stream: the name, followed by the data. A read error truncates the stream, which
+/// the node detects.
 fn messages<R>(name: String, from: Once<R>) -> impl Stream<Item = ImportVolumeRequest> + Send + 'static
 where
     R: AsyncRead + Unpin + Send + 'static,

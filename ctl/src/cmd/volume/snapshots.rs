@@ -1,5 +1,6 @@
-//! Decisions about backups: which volumes are saved together, when the next backup is due, which have expired, and which one a
-//! restore means. All of it follows from the repository's list of snapshots, so a restart of the command forgets nothing.
+//! Backup policy: which volumes are backed up together, when the next backup is due, which backups have
+//! expired, and which one to restore. Everything is derived from the repository's snapshot list, so the
+//! command needs no state across restarts.
 
 use crate::error::Usage;
 use crate::output::text::rfc3339;
@@ -10,18 +11,20 @@ use std::time::Duration;
 
 const VOLUME_TAG: &str = "volume=";
 const TASK_TAG: &str = "task=";
-/// Tells volumes from others that have had the same names, also in other clusters.
+/// Tag with the volumes' creation times, which distinguishes them from other volumes of the same name,
+/// including in other clusters.
 const LINEAGE_TAG: &str = "made=";
 
-/// Volumes that are saved as one snapshot: all of a task, or one that was left behind.
+/// Volumes that are backed up as one snapshot: all volumes of a task, or a single detached volume such as
+/// `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct BackupGroup {
-    /// What to export: the task, or the volume.
+    /// The name to export: that of the task, or of the detached volume.
     pub(super) name: String,
     pub(super) volumes: Vec<Volume>,
 }
 
-/// A backup, as `restic snapshots --json` lists it.
+/// A backup, as listed by `restic snapshots --json`.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Snapshot {
     pub(super) id: String,
@@ -33,7 +36,7 @@ pub(super) struct Snapshot {
     tags: Vec<String>,
 }
 
-/// Which backups of a group stay. One that either rule keeps is kept; without rules, all are.
+/// Retention rules for a group's backups. A backup is kept if either rule matches, or if no rule is set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Retention {
     pub(super) last: Option<u32>,
@@ -41,7 +44,8 @@ pub(super) struct Retention {
 }
 
 impl BackupGroup {
-    /// The groups that have these volumes or tasks. Without names: those of all tasks.
+    /// Returns the groups matching the named volumes or tasks, and an error for each unknown name. With no
+    /// names, selects the groups of all tasks.
     pub(super) fn select(all: &[Volume], names: &[String]) -> (Vec<BackupGroup>, Vec<Usage>) {
         let mut groups: BTreeMap<&str, Vec<Volume>> = BTreeMap::new();
         for volume in all {
@@ -57,12 +61,12 @@ impl BackupGroup {
         let groups: Vec<_> = groups.filter(is_wanted).collect();
         let unknown = names.iter().filter(|name| !groups.iter().any(|group| group.has(name)));
         let unknown = unknown
-            .map(|name| Usage(format!("there is no volume {name}; `clusterctl get volumes` lists them")))
+            .map(|name| Usage(format!("volume {name} not found; run `clusterctl get volumes` to list volumes")))
             .collect();
         (groups, unknown)
     }
 
-    /// Whether the group's name still means the same volumes.
+    /// Whether the group's name still refers to the same volumes in `all`.
     pub(super) fn is_among(&self, all: &[Volume]) -> bool {
         let (groups, _) = BackupGroup::select(all, std::slice::from_ref(&self.name));
         groups.iter().any(|group| group.tags() == self.tags())
@@ -72,7 +76,7 @@ impl BackupGroup {
         self.name == name || self.volumes.iter().any(|volume| volume.name == name)
     }
 
-    /// The tags of the group's backups.
+    /// Returns the restic tags for this group's backups.
     pub(super) fn tags(&self) -> Vec<String> {
         let made: Vec<String> = self.volumes.iter().map(|volume| volume.created_ms.to_string()).collect();
         let volumes = self.volumes.iter().map(|volume| tag_for(&volume.name));
@@ -80,7 +84,7 @@ impl BackupGroup {
         volumes.chain(task).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
     }
 
-    /// The backups of exactly these volumes, the newest first. Those of earlier volumes with the same names aren't among them.
+    /// Returns this group's backups, newest first, excluding those of earlier volumes with the same names.
     fn history<'a>(&self, snapshots: &'a [Snapshot]) -> Vec<&'a Snapshot> {
         let tags = self.tags();
         let mut own: Vec<_> =
@@ -89,14 +93,16 @@ impl BackupGroup {
         own
     }
 
-    /// How long until the next backup. Zero: it is due. A backup from the future, by a wrong clock, doesn't count.
+    /// Returns the time until the next backup, or zero if one is due. Ignores backups dated in the future by
+    /// clock skew.
     pub(super) fn due_in(&self, snapshots: &[Snapshot], every: Duration, now_ms: u64) -> Duration {
         let age_ms =
             self.history(snapshots).into_iter().find_map(|snapshot| now_ms.checked_sub(snapshot.time_ms));
         age_ms.map_or(Duration::ZERO, |age_ms| every.saturating_sub(Duration::from_millis(age_ms)))
     }
 
-    /// The backups that may be deleted. The newest never is. One from the future neither expires nor displaces another.
+    /// Returns the backups that may be deleted. The newest is always kept. A future-dated backup never
+    /// expires and doesn't count toward the limit.
     pub(super) fn expired<'a>(
         &self,
         snapshots: &'a [Snapshot],
@@ -117,7 +123,7 @@ impl BackupGroup {
 }
 
 impl Snapshot {
-    /// The names of the volumes in it.
+    /// Returns the names of the volumes in the snapshot.
     pub(super) fn volumes(&self) -> Vec<&str> {
         self.tags.iter().filter_map(|tag| tag.strip_prefix(VOLUME_TAG)).collect()
     }
@@ -126,7 +132,7 @@ impl Snapshot {
         self.tags.iter().find_map(|tag| tag.strip_prefix(LINEAGE_TAG)).unwrap_or_default()
     }
 
-    /// Its id, its time and its contents, for people.
+    /// Formats the snapshot's ID, time and volumes for display.
     pub(super) fn describe(&self) -> String {
         let created = self.lineage().split('+').filter_map(|ms| ms.parse().ok()).max().map(rfc3339);
         let (volumes, created) = (self.volumes().join(", "), created.unwrap_or_default());
@@ -134,8 +140,10 @@ impl Snapshot {
     }
 }
 
-/// The backup of a volume or task that the user means: the one with this id, or the latest. If several volumes have had the name,
-/// the user must choose: after a lost node, the latest is that of the new, empty volume. So too if a wrong clock has dated one in the future.
+/// Selects the backup of a volume or task to restore: the one matching `id`, or else the latest.
+///
+/// Fails with a list of candidates if several volumes have had the name, because after a node loss the latest
+/// backup is of the new, empty volume. A future-dated backup also makes the choice ambiguous.
 pub(super) fn choose<'a>(
     name: &str,
     id: Option<&str>,
@@ -154,19 +162,19 @@ pub(super) fn choose<'a>(
     match latest.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-            Err(Usage(format!("there is no backup{id} of {name} in this repository")))
+            Err(Usage(format!("no backup{id} of {name} found in this repository")))
         }
         [only] => Ok(only),
         ref several => {
             let list: Vec<String> =
                 several.iter().map(|snapshot| format!("  {}", snapshot.describe())).collect();
             let why = if id.is_some() {
-                "backups begin with this id"
+                "backups match this ID prefix"
             } else {
-                "volumes have had this name, or a clock was wrong; these are the candidates"
+                "volumes have had this name, or a backup is dated in the future"
             };
             Err(Usage(format!(
-                "choose a backup of {name} with --snapshot, because several {why}:\n{}",
+                "cannot select a backup of {name}: multiple {why}. Use --snapshot to choose one of:\n{}",
                 list.join("\n")
             )))
         }

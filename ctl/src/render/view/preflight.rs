@@ -1,11 +1,11 @@
-//! What a dry run of a migration finds.
+//! The JSON and YAML output of a migration dry run.
 
 use crate::object::{TermsView, positive};
 use crate::output::word;
 use dray_proto::v1 as wire;
 use serde::Serialize;
 
-/// What a dry run found out about one task.
+/// The result of a migration dry run for one task.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct PreflightView<'a> {
@@ -45,7 +45,7 @@ struct EstimateView {
 }
 
 impl<'a> PreflightView<'a> {
-    /// Shows what a scheduler has answered about a task.
+    /// Builds the view from the scheduler's preflight response for a task.
     pub(crate) fn of(task: &'a str, answer: &'a wire::PreflightMigrationResponse) -> PreflightView<'a> {
         let findings = answer.findings.iter().map(|finding| FindingView {
             severity: word::severity(finding.severity()),

@@ -1,10 +1,10 @@
-//! What `rebalance` moves, and what that does to the nodes.
+//! The JSON and YAML output of `clusterctl rebalance`.
 
 use crate::object::MigrationView;
 use dray_proto::v1 as wire;
 use serde::Serialize;
 
-/// What `rebalance` does: the migrations, the most useful first, and the load of the nodes before and after them.
+/// A rebalancing plan: the migrations, most beneficial first, and each node's load before and after them.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RebalanceView<'a> {
@@ -21,7 +21,7 @@ struct PlannedView<'a> {
     expected_freeze_ms: Option<u64>,
 }
 
-/// A node without recent usage has only a name.
+/// A node's load before and after rebalancing. Both are omitted if the node has no recent metrics.
 #[derive(Serialize)]
 struct LoadView<'a> {
     name: &'a str,
@@ -31,7 +31,7 @@ struct LoadView<'a> {
     after: Option<SharesView>,
 }
 
-/// In thousandths of a node's capacity.
+/// CPU and memory load, in thousandths of a node's capacity.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct SharesView {
@@ -46,7 +46,7 @@ struct BlockedView<'a> {
 }
 
 impl<'a> RebalanceView<'a> {
-    /// Shows the answer to a request to rebalance.
+    /// Builds the view from a rebalance response.
     pub(crate) fn of(plan: &'a wire::RebalanceResponse) -> RebalanceView<'a> {
         let shares =
             |wire::LoadShares { cpu_permille, memory_permille }| SharesView { cpu_permille, memory_permille };

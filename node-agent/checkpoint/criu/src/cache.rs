@@ -1,10 +1,10 @@
-//! Keeps the cache of what CRIU finds out about the kernel.
+//! Maintains CRIU's kernel feature cache (kerndat).
 //!
-//! CRIU probes the kernel at each start, which takes 30 to 45 ms. It keeps the result in `/run/criu.kdat`, but only if
-//! `/run` is a tmpfs, because the result must not outlive a boot. If `/run` is no tmpfs, we let CRIU probe once in a mount
-//! namespace that has a tmpfs there, and keep the result on `/dev/shm`. Every later CRIU runs in a mount namespace of its
-//! own, in which that file is bound over `/run/criu.kdat`. The rest of `/run` stays visible, because the root file systems
-//! of containers are mounted below it.
+//! CRIU probes the kernel on every start, which takes 30 to 45 ms. It caches the result in `/run/criu.kdat`,
+//! but only if `/run` is a tmpfs, because the cache must not survive a reboot. Otherwise, we run the probe
+//! once in a mount namespace with a tmpfs at `/run` and store the result in `/dev/shm`. Every later CRIU
+//! process gets a private mount namespace with that file bind-mounted over `/run/criu.kdat`. The rest of
+//! `/run` stays visible, because container root filesystems are mounted under it.
 
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
@@ -20,48 +20,46 @@ use crate::rpc::feature_check;
 use crate::session::{Place, Session, SessionError};
 use crate::sys::ChildMount;
 
-/// The only path at which CRIU looks for its cache.
+/// The fixed path from which CRIU reads its kernel feature cache.
 const LOOKED_FOR: &str = "/run/criu.kdat";
 
-/// A file that CRIU leaves behind when it could not write its cache. While it exists, CRIU never writes one again.
+/// Temporary file that CRIU leaves behind after a failed cache write. While it exists, CRIU never writes the
+/// cache again.
 const LEFT_BEHIND: &str = "/run/criu.kdat.tmp";
 
-/// The directory in which the result is kept if it can't be in `/run`.
+/// Directory that holds the kernel feature cache when `/run` is not a tmpfs.
 const KEPT_BELOW: &str = "/dev/shm";
 
-/// How a CRIU that is started gets at the cache.
+/// How a CRIU process accesses its kernel feature cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum KernelCache {
-    /// CRIU keeps the cache by itself, or does without one.
+    /// CRIU manages the cache itself, or runs without one.
     #[default]
     Own,
-    /// This file is bound over the path at which CRIU looks.
+    /// The cache is this file, bind-mounted over `/run/criu.kdat`.
     Bound(PathBuf),
 }
 
-/// Why the result can't be kept.
+/// An error creating CRIU's kernel feature cache.
 #[derive(Debug, Error)]
 pub enum CacheError {
-    /// CRIU could not probe the kernel.
-    #[error("have CRIU probe the kernel")]
+    #[error("failed to probe kernel features with CRIU")]
     Probe(#[from] SessionError),
-    /// A file is in the way, or can't be written.
-    #[error("keep CRIU's kernel cache at {path}")]
+    /// The cache file is inaccessible, or an untrusted file occupies its path.
+    #[error("failed to store CRIU's kernel feature cache at {path}")]
     Keep {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
 impl KernelCache {
-    /// Makes sure that there is a cache.
+    /// Creates the kernel feature cache if it does not exist.
     pub(super) fn warm(program: &Path) -> Result<Self, CacheError> {
         if is_tmpfs(Path::new("/run")) {
             if !Path::new(LOOKED_FOR).exists() {
-                // Usually there is no such file.
+                // Usually fails, because the file does not exist.
                 let _absent = fs::remove_file(LEFT_BEHIND);
                 probe(program, None)?;
             }
@@ -76,14 +74,14 @@ impl KernelCache {
             let found = probe(program, Some(private_run()))?;
             keep(&kept, &found).map_err(failed)?;
         }
-        // The bind needs a file to cover. The file stays empty: any other CRIU takes it for an outdated cache, and removes
-        // it.
+        // The bind mount needs an existing target. The file stays empty: any other CRIU treats it as an
+        // outdated cache and removes it.
         let covered = OpenOptions::new().append(true).create(true).mode(0o600).open(LOOKED_FOR);
         covered.map_err(|cause| CacheError::Keep { path: PathBuf::from(LOOKED_FOR), cause })?;
         Ok(Self::Bound(kept))
     }
 
-    /// Lets a CRIU with a root of its own read the cache, if there is one.
+    /// Exposes the cache file, if it exists, read-only inside a CRIU jail.
     pub(super) fn show_in(&self, jail: &mut Jail) -> io::Result<()> {
         let file = match self {
             Self::Own => Path::new(LOOKED_FOR),
@@ -92,7 +90,7 @@ impl KernelCache {
         if file.exists() { jail.show(file, Path::new(LOOKED_FOR), Shown::ReadOnly) } else { Ok(()) }
     }
 
-    /// The mount that the start of a CRIU needs.
+    /// Returns the bind mount, if any, that a new CRIU process needs to find the cache.
     pub(super) fn mount(&self) -> Option<ChildMount> {
         match self {
             Self::Own => None,
@@ -104,39 +102,41 @@ impl KernelCache {
     }
 }
 
-/// Mounts a tmpfs at `/run`.
+/// Describes a private tmpfs mount at `/run`.
 fn private_run() -> ChildMount {
     ChildMount { source: c"tmpfs".to_owned(), target: c"/run".to_owned(), kind: Some(c"tmpfs".to_owned()) }
 }
 
-/// Has CRIU probe the kernel, and returns the cache that it has written.
+/// Makes CRIU probe the kernel and returns the contents of the cache file it wrote.
 fn probe(program: &Path, mount: Option<ChildMount>) -> Result<Vec<u8>, CacheError> {
     let mut setup = Place::default().setup()?;
     setup.mounts.extend(mount);
     let mut session = Session::start(program, setup)?;
     session.call(&feature_check())?;
-    // The file is read through the process, which still runs, because its `/run` may be its own.
+    // Read through the root of the still-running CRIU process, because it may have a private `/run`.
     let path = PathBuf::from(format!("/proc/{}/root{LOOKED_FOR}", session.pid()));
     fs::read(&path).map_err(|cause| CacheError::Keep { path, cause })
 }
 
-/// The path of the cache. Each installed CRIU has its own, because the content is only valid for the build that wrote it.
+/// Returns the fallback cache path. Each CRIU binary has its own, because a cache is valid only for the build
+/// that wrote it.
 fn kept_at(program: &Path) -> PathBuf {
     let installed = fs::metadata(program).map(|meta| (meta.ino(), meta.mtime())).unwrap_or_default();
     Path::new(KEPT_BELOW).join(format!("dray-criu-{}-{}.kdat", installed.0, installed.1))
 }
 
-/// Whether the cache exists. Anybody may write to `/dev/shm`, so a file of another user is an error.
+/// Returns whether the cache file exists. `/dev/shm` is world-writable, so a file that another user owns or
+/// can write is an error.
 fn is_ours(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_file() && meta.uid() == 0 && meta.mode() & 0o022 == 0 => Ok(true),
-        Ok(_) => Err(io::Error::other("somebody else's file has this name")),
+        Ok(_) => Err(io::Error::other("path exists but is not a regular file owned and writable only by root")),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(cause),
     }
 }
 
-/// Writes the file under another name and renames it, so that nobody reads half of it.
+/// Writes a temporary file and renames it to `path`, so readers never see partial contents.
 fn keep(path: &Path, content: &[u8]) -> io::Result<()> {
     let beside = path.with_extension(format!("{}.new", std::process::id()));
     let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;

@@ -2,17 +2,17 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The directories of the cgroups that this process is in, in the hierarchies to which `dirs` belong.
+/// Returns this process's cgroup directory in the hierarchy of each of `dirs`.
 pub(crate) fn own_cgroups(dirs: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     let table = fs::read_to_string("/proc/self/cgroup")?;
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     dirs.iter().map(|dir| own_cgroup(dir, &table, &mounts)).collect()
 }
 
-/// Finds the mount that `dir` is below, and the line of `/proc/self/cgroup` that belongs to it (proc_pid_mountinfo(5),
-/// cgroups(7)).
+/// Returns this process's cgroup directory in the hierarchy that contains `dir`, by matching the mount to a
+/// line of `/proc/self/cgroup` (proc_pid_mountinfo(5), cgroups(7)).
 pub(crate) fn own_cgroup(dir: &Path, table: &str, mounts: &str) -> io::Result<PathBuf> {
-    let missing = || io::Error::other(format!("{} is in no mounted cgroup hierarchy", dir.display()));
+    let missing = || io::Error::other(format!("{} is not in a mounted cgroup hierarchy", dir.display()));
     let mount = mounts
         .lines()
         .filter_map(CgroupMount::parse)
@@ -28,7 +28,7 @@ pub(crate) fn own_cgroup(dir: &Path, table: &str, mounts: &str) -> io::Result<Pa
     Ok(Path::new(mount.point).join(below))
 }
 
-/// A mounted hierarchy of cgroups.
+/// A mounted cgroup hierarchy.
 pub(crate) struct CgroupMount<'a> {
     root: &'a str,
     point: &'a str,

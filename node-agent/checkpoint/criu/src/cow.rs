@@ -1,10 +1,12 @@
-//! Keeps CRIU from giving a child its parent's mapping of another part of the same file.
+//! Works around a CRIU bug that restores a child process with its parent's mapping of a different offset in
+//! the same file.
 //!
 //! To restore copy-on-write sharing, CRIU lets a child inherit a private mapping from its parent if address, length and file are
 //! equal (`check_cow_vmas` in CRIU's `mem.c`). It ignores the offset. The child then reads the wrong part of the file.
 //!
-//! CRIU compares the files by a 64-bit id, and uses only its lower 32 bits to open them. So mappings that differ only in their
-//! offsets get different upper halves here. Verification compares the offsets, in case a later CRIU behaves otherwise.
+//! CRIU compares files by a 64-bit ID but uses only the lower 32 bits to open them. So this module gives
+//! mappings that differ only in offset different upper 32 bits. Post-restore verification compares the
+//! offsets, in case a later CRIU behaves differently.
 
 use crate::wire::{self, IMAGE_BYTES_MAX, Malformed, Message};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +15,7 @@ use std::{fs, io};
 
 use crate::image::{ImageError, MAGIC_BYTES};
 
-// The fields and flags of CRIU's `mm.proto` and `vma.proto`.
+// Field numbers and flags from CRIU's `mm.proto` and `vma.proto`.
 const MAPPINGS: u32 = 14;
 const START: u32 = 1;
 const END: u32 = 2;
@@ -22,16 +24,17 @@ const FILE_ID: u32 = 4;
 const STATUS: u32 = 7;
 const IS_PRIVATE_FILE: u64 = 1 << 6;
 
-/// Start, end and file id of a mapping.
+/// Start address, end address and file ID of a mapping.
 type Place = [u64; 3];
 
-/// The offsets that the processes have mapped at each place.
+/// The file offsets that the dumped processes map for each address range and file.
 type Offsets = BTreeMap<Place, BTreeSet<u64>>;
 
-/// For each place that is mapped at several offsets: the number of each offset.
+/// The index of each offset, for address ranges that map the same file at several offsets.
 type Ranks = BTreeMap<(Place, u64), u64>;
 
-/// Changes the images so that CRIU shares no mapping between processes that have it at different offsets. Safe to repeat.
+/// Patches the images so that CRIU never shares a mapping between processes that map different file offsets.
+/// Idempotent.
 pub fn separate_offsets(images: &Path) -> Result<(), ImageError> {
     let paths = memory_images(images).map_err(|cause| ImageError::Io { path: images.to_owned(), cause })?;
     if paths.len() < 2 {
@@ -39,7 +42,7 @@ pub fn separate_offsets(images: &Path) -> Result<(), ImageError> {
     }
     let io = |path: &Path, cause| ImageError::Io { path: path.to_owned(), cause };
     let strange =
-        |path: &Path| ImageError::Strange { path: path.to_owned(), reason: "it has a broken mapping" };
+        |path: &Path| ImageError::Strange { path: path.to_owned(), reason: "malformed mapping" };
     let read = |path: &Path| read_bounded(path).map_err(|cause| io(path, cause));
     let mut offsets = Offsets::new();
     for path in &paths {
@@ -62,7 +65,8 @@ fn memory_images(images: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(of_memory.map(fs::DirEntry::path).collect())
 }
 
-/// Image validation limits only the images of real processes, and a source may send others.
+/// Reads an image with a size limit. Image validation limits only the images of processes in the tree, and
+/// the source node may send others.
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     if fs::metadata(path)?.len() >= IMAGE_BYTES_MAX {
         return Err(io::ErrorKind::FileTooLarge.into());

@@ -1,23 +1,21 @@
-//! Changes CRIU's images between a dump and a restore. The first two changes overwrite a number with another of the same
-//! length.
+//! Patches CRIU's images between dump and restore. The first two patches overwrite a varint in place without
+//! changing its length.
 //!
-//! **"The network namespace is CRIU's own" becomes "is the container's own".**
-//! CRIU runs *inside* the container's network namespace when it takes a dump. So it takes that namespace for its own, and
-//! leaves it alone. We could let CRIU run outside and tell it to save the namespace as an empty one. But then it would go
-//! through the machine's whole connection tracking table twice while the container is frozen: 12 ms each time, with the
-//! usual 262144 buckets.
+//! **Mark the network namespace as the container's own.** CRIU runs *inside* the container's network
+//! namespace during a dump, so it treats that namespace as its own and skips it. CRIU could instead run
+//! outside and dump the namespace as empty, but it would then walk the machine's whole conntrack table twice
+//! while the container is frozen: 12 ms each time, with the usual 262144 buckets.
 //!
-//! The restore has to make a new network namespace. For that, the inventory must say that CRIU's namespace was another one.
-//! That is one number.
+//! The restore must create a new network namespace, so the inventory is patched to give CRIU's namespace a
+//! different ID.
 //!
-//! **The init's parent-death signals become none.**
-//! A restored init is first a child of CRIU, and passes to the shim when CRIU ends (see [`mod@crate::restore`]). For the
-//! kernel that is the death of a parent. If the init had asked for a signal at that moment, the signal would kill it. The
-//! shim asks for the signal again afterwards.
+//! **Clear the init process's parent-death signals.** A restored init starts as a child of CRIU and is
+//! reparented to the shim when CRIU exits (see [`mod@crate::restore`]). That would trigger a parent-death
+//! signal and kill init. The shim sets the signal again afterwards.
 //!
-//! **The ids of the container's user namespace become those of the task that is made of it.**
-//! If a checkpoint is restored as another task, that task has another range of ids on the machine. Only this image has ids
-//! of the machine. All others have ids inside of the namespace.
+//! **Remap the user namespace to the new task's host IDs.** A checkpoint restored as a different task gets a
+//! different range of host UIDs and GIDs. Only the `userns` image contains host IDs; all other images use IDs
+//! inside the namespace.
 
 use std::fs;
 use std::io;
@@ -27,60 +25,56 @@ use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use thiserror::Error;
 
-/// The inventory begins with its magic number. The length of the entry follows.
+/// Size of the inventory image's single magic number, which is followed by the entry length.
 const INVENTORY_MAGIC_BYTES: usize = 4;
 
-/// All other images begin with two magic numbers.
+/// Size of the two magic numbers that start every CRIU image except the inventory.
 pub const MAGIC_BYTES: usize = 8;
 
-/// The number of the field `pstree_entry.threads`. The entry of the root comes first.
+/// Field number of `pstree_entry.threads`. The root process is the first entry.
 const THREADS: u32 = 5;
 
-/// The number of the field `core_entry.thread_core`.
+/// Field number of `core_entry.thread_core`.
 const THREAD_CORE: u32 = 5;
 
-/// The number of the field `thread_core_entry.pdeath_sig`.
+/// Field number of `thread_core_entry.pdeath_sig`.
 const PARENT_DEATH_SIGNAL: u32 = 8;
 
-/// The number of the field `inventory_entry.root_ids`, which has the ids of CRIU's own resources.
+/// Field number of `inventory_entry.root_ids`, which holds the IDs of CRIU's own resources.
 const ROOT_IDS: u32 = 3;
 
-/// The number of the field `task_kobj_ids_entry.net_ns_id`.
+/// Field number of `task_kobj_ids_entry.net_ns_id`.
 const NETWORK: u32 = 6;
 
-/// The bit that is flipped in the id. The number stays as long as it was. Ids are counted from 1 in each dump, and are
-/// compared only with those of other network namespaces, of which there is one.
+/// Bit flipped in the network namespace ID to change it without changing its varint length. IDs count from 1
+/// in each dump and are compared only with those of other network namespaces, of which there is one.
 const ANOTHER: u8 = 0x40;
 
-/// How many ids of the machine a container has.
+/// Number of host UIDs (and GIDs) allocated to each container.
 const CONTAINER_IDS: u32 = 65_536;
 
-/// Why an image could not be changed.
+/// An error patching a CRIU image.
 #[derive(Debug, Error)]
 pub enum ImageError {
-    /// The file can't be read or written.
-    #[error("change {path}")]
+    /// The image file could not be read or written.
+    #[error("failed to patch CRIU image {path}")]
     Io {
-        /// The image.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The file's content isn't what CRIU writes.
-    #[error("{path} is not an image as CRIU 4 writes it: {reason}")]
+    /// The image does not have the format that CRIU 4 writes.
+    #[error("invalid CRIU 4 image {path}: {reason}")]
     Strange {
-        /// The image.
         path: PathBuf,
-        /// What is wrong with the content.
         reason: &'static str,
     },
 }
 
-/// Makes the inventory in `images` say that the container had a network namespace other than CRIU's.
+/// Patches the inventory in `images` to record that the container's network namespace differed from CRIU's.
 ///
 /// # Errors
-/// When the file isn't there, or isn't an inventory that names CRIU's network namespace.
+/// Fails if the inventory is missing, is malformed or has no network namespace ID.
 pub fn give_own_network(images: &Path) -> Result<(), ImageError> {
     change(&images.join("inventory.img"), |image| {
         let at = network_id(image)?;
@@ -89,11 +83,10 @@ pub fn give_own_network(images: &Path) -> Result<(), ImageError> {
     })
 }
 
-/// Makes the images say that no thread of the container's init has asked for a signal at its parent's death. Safe to
-/// repeat.
+/// Clears the parent-death signal of every thread of the container's init in the images. Idempotent.
 ///
 /// # Errors
-/// When the images of the process tree or of the init are missing, or aren't what CRIU writes.
+/// Fails if the `pstree` image or one of init's `core` images is missing or malformed.
 pub fn forget_parent_death(images: &Path) -> Result<(), ImageError> {
     let tree = images.join("pstree.img");
     let image = fs::read(&tree).map_err(|cause| ImageError::Io { path: tree.clone(), cause })?;
@@ -109,7 +102,7 @@ pub fn forget_parent_death(images: &Path) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// The message of CRIU's `userns.proto`.
+/// The user namespace entry from CRIU's `userns.proto`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct UserNamespace {
     #[prost(message, repeated, tag = "1")]
@@ -128,18 +121,17 @@ struct Extent {
     count: u32,
 }
 
-/// An open file without a name, of CRIU's `remap-file-path.proto`.
+/// An unlinked open file, from CRIU's `remap-file-path.proto`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Nameless {
-    /// What CRIU does about it. Its content is in an image (1), or CRIU has given it a new name (0, or none).
+    /// How CRIU preserved the unlinked file: as a ghost file in an image (1), or with a new hard link (0 or
+    /// unset).
     #[prost(int32, optional, tag = "3")]
     kind: Option<i32>,
 }
 
-/// Whether the dump has given new names to open files that had lost theirs. So there are other files than before.
-///
-/// # Errors
-/// When the images can't be read.
+/// Returns whether the dump created new hard links to unlinked open files (`--link-remap`), and so changed
+/// the container's filesystem.
 pub fn has_new_names(images: &Path) -> Result<bool, ImageError> {
     let path = images.join("remap-fpath.img");
     match fs::read(&path) {
@@ -153,7 +145,7 @@ fn new_names(image: &[u8]) -> Result<bool, &'static str> {
     let mut at = MAGIC_BYTES;
     while at < image.len() {
         let (start, entry) = first_entry(image, at)?;
-        let file = Nameless::decode(entry).map_err(|_| "it has a broken entry")?;
+        let file = Nameless::decode(entry).map_err(|_| "malformed entry")?;
         if file.kind.unwrap_or_default() == 0 {
             return Ok(true);
         }
@@ -162,11 +154,11 @@ fn new_names(image: &[u8]) -> Result<bool, &'static str> {
     Ok(false)
 }
 
-/// Makes the container's user namespace use the machine's ids from `base` on. Safe to repeat. Images without a user
-/// namespace stay as they are.
+/// Remaps the user namespace in the images to the host IDs starting at `base`. Idempotent. Images without a
+/// user namespace are left unchanged.
 ///
 /// # Errors
-/// When the images can't be listed or changed, or map ids outside of one container's range.
+/// Fails if the images cannot be read or written, or if they map IDs outside a single container's range.
 pub fn use_ids(images: &Path, base: u32) -> Result<(), ImageError> {
     let io = |cause| ImageError::Io { path: images.to_owned(), cause };
     for entry in fs::read_dir(images).map_err(io)? {
@@ -187,18 +179,19 @@ pub fn use_ids(images: &Path, base: u32) -> Result<(), ImageError> {
 fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
     let (start, entry) = first_entry(image, MAGIC_BYTES)?;
     if start + entry.len() != image.len() {
-        return Err("its length doesn't match");
+        return Err("entry length mismatch");
     }
-    let mut namespace = UserNamespace::decode(entry).map_err(|_| "it describes no user namespace")?;
+    let mut namespace = UserNamespace::decode(entry).map_err(|_| "malformed user namespace entry")?;
     for map in [&mut namespace.uid_map, &mut namespace.gid_map] {
-        shift(map, base).ok_or("it maps more or less than one range of ids")?;
+        shift(map, base).ok_or("ID map is not a single contiguous container range")?;
     }
     let entry = namespace.encode_to_vec();
-    let length = u32::try_from(entry.len()).map_err(|_| "it is too long")?;
+    let length = u32::try_from(entry.len()).map_err(|_| "entry too large")?;
     Ok([&image[..MAGIC_BYTES], &length.to_le_bytes(), &entry].concat())
 }
 
-/// Moves a map to `base`. Its extents must follow each other on the machine, and stay within one container's range.
+/// Shifts an ID map to start at host ID `base`. Its extents must be contiguous on the host and fit in one
+/// container's range.
 fn shift(map: &mut [Extent], base: u32) -> Option<()> {
     map.sort_by_key(|extent| extent.lower_first);
     let former = map.first()?.lower_first;
@@ -213,7 +206,7 @@ fn shift(map: &mut [Extent], base: u32) -> Option<()> {
     Some(())
 }
 
-/// Reads an image, changes it, and writes it if it has changed.
+/// Applies `edit` to an image file and writes it back if the contents changed.
 fn change(path: &Path, edit: impl FnOnce(&mut [u8]) -> Result<(), &'static str>) -> Result<(), ImageError> {
     let io = |cause: io::Error| ImageError::Io { path: path.to_owned(), cause };
     let before = fs::read(path).map_err(io)?;
@@ -222,56 +215,56 @@ fn change(path: &Path, edit: impl FnOnce(&mut [u8]) -> Result<(), &'static str>)
     if image == before { Ok(()) } else { fs::write(path, image).map_err(io) }
 }
 
-/// The first entry of an image: its offset, and its bytes.
+/// Returns the offset and bytes of an image's first entry.
 fn first_entry(image: &[u8], magic_bytes: usize) -> Result<(usize, &[u8]), &'static str> {
     let start = magic_bytes + size_of::<u32>();
-    let stated = image.get(magic_bytes..start).ok_or("it is too short")?;
-    let stated = u32::from_le_bytes(stated.try_into().map_err(|_| "it is too short")?);
-    let length = usize::try_from(stated).map_err(|_| "its length doesn't match")?;
-    let entry = image.get(start..start + length).ok_or("its length doesn't match")?;
+    let stated = image.get(magic_bytes..start).ok_or("truncated header")?;
+    let stated = u32::from_le_bytes(stated.try_into().map_err(|_| "truncated header")?);
+    let length = usize::try_from(stated).map_err(|_| "entry length mismatch")?;
+    let entry = image.get(start..start + length).ok_or("entry length mismatch")?;
     Ok((start, entry))
 }
 
-/// The offset of the first byte of the network namespace's id in the inventory.
+/// Returns the offset of the network namespace ID in the inventory image.
 fn network_id(image: &[u8]) -> Result<usize, &'static str> {
     let (start, entry) = first_entry(image, INVENTORY_MAGIC_BYTES)?;
     if start + entry.len() != image.len() {
-        return Err("its length doesn't match");
+        return Err("entry length mismatch");
     }
-    let (ids, length) = field(entry, ROOT_IDS, WireType::LengthDelimited).ok_or("it names no resources")?;
+    let (ids, length) = field(entry, ROOT_IDS, WireType::LengthDelimited).ok_or("missing root_ids")?;
     let (network, _) =
-        field(&entry[ids..ids + length], NETWORK, WireType::Varint).ok_or("it names no network")?;
+        field(&entry[ids..ids + length], NETWORK, WireType::Varint).ok_or("missing net_ns_id")?;
     Ok(start + ids + network)
 }
 
-/// The threads of the first process of the tree, by their numbers in the container.
+/// Returns the in-container thread IDs of the root process in a `pstree` image.
 fn threads_of_root(image: &[u8]) -> Result<Vec<u64>, &'static str> {
     let (_, mut entry) = first_entry(image, MAGIC_BYTES)?;
     let mut threads = Vec::new();
     while let Some((at, length)) = field(entry, THREADS, WireType::Varint) {
-        threads.push(decode_varint(&mut &entry[at..]).map_err(|_| "it has a broken number")?);
+        threads.push(decode_varint(&mut &entry[at..]).map_err(|_| "malformed varint")?);
         entry = &entry[at + length..];
     }
-    if threads.is_empty() { Err("its root has no thread") } else { Ok(threads) }
+    if threads.is_empty() { Err("root process has no threads") } else { Ok(threads) }
 }
 
-/// The offset of the signal in a thread's image, and the number of its bytes.
+/// Returns the offset and length of the parent-death signal in a thread's `core` image.
 fn parent_death_signal(image: &[u8]) -> Result<Option<(usize, usize)>, &'static str> {
     let (start, entry) = first_entry(image, MAGIC_BYTES)?;
     let (core, length) =
-        field(entry, THREAD_CORE, WireType::LengthDelimited).ok_or("it describes no thread")?;
+        field(entry, THREAD_CORE, WireType::LengthDelimited).ok_or("missing thread_core")?;
     let signal = field(&entry[core..core + length], PARENT_DEATH_SIGNAL, WireType::Varint);
     Ok(signal.map(|(at, length)| (start + core + at, length)))
 }
 
-/// Replaces a number by zero without changing its length.
+/// Overwrites a varint with zero without changing its length.
 fn clear(varint: &mut [u8]) {
     for byte in varint {
         *byte &= 0x80;
     }
 }
 
-/// Finds a field of a message: the offset of its value, and the number of its bytes.
+/// Finds a field in a protobuf message and returns the offset and length of its value.
 fn field(message: &[u8], wanted: u32, wanted_wire: WireType) -> Option<(usize, usize)> {
     let mut rest = message;
     while !rest.is_empty() {
@@ -296,7 +289,7 @@ fn field(message: &[u8], wanted: u32, wanted_wire: WireType) -> Option<(usize, u
 mod tests {
     use super::*;
 
-    /// As CRIU 4.2.1 wrote it: version, flags, ids of the root (network: 2), and more.
+    /// The `root_ids` of an inventory written by CRIU 4.2.1. The network namespace ID is 2.
     const IDS: &[u8] = b"\x08\x01\x10\x01\x18\x01 \x01(\x010\x028\x03@\x04H\x06";
 
     fn image(ids: &[u8]) -> Vec<u8> {
@@ -352,21 +345,21 @@ mod tests {
         assert!(with_ids(&image(1)[..20], 5).is_err());
     }
 
-    /// An image with two magics, of one entry.
+    /// Builds an image with two magic numbers and one entry.
     fn entry(content: &[u8]) -> Vec<u8> {
         let length = u32::try_from(content.len()).unwrap().to_le_bytes();
         [b"MAGIMAGI".as_slice(), &length, content].concat()
     }
 
-    /// Threads 1 and 300, then the entry of another process.
+    /// A `pstree` entry for a process with threads 1 and 300.
     const TREE: &[u8] = b"\x08\x01\x10\x00\x18\x01 \x01(\x01(\xac\x02";
 
     #[test]
     fn lists_the_threads_of_the_root_alone() {
         let tree = [entry(TREE), b"\x0a\0\0\0\x08\x05\x10\x01\x18\x01 \x01(\x05".to_vec()].concat();
         assert_eq!(threads_of_root(&tree), Ok(vec![1, 300]));
-        assert_eq!(threads_of_root(&entry(&TREE[..8])), Err("its root has no thread"));
-        assert_eq!(threads_of_root(b"MAGIMAGI\x0a\0"), Err("it is too short"));
+        assert_eq!(threads_of_root(&entry(&TREE[..8])), Err("root process has no threads"));
+        assert_eq!(threads_of_root(b"MAGIMAGI\x0a\0"), Err("truncated header"));
     }
 
     #[test]
@@ -375,7 +368,7 @@ mod tests {
         let image = with(b"@\x09");
         assert_eq!(parent_death_signal(&image), Ok(Some((image.len() - 1, 1))));
         assert_eq!(parent_death_signal(&with(b"\x18\x00")), Ok(None));
-        assert_eq!(parent_death_signal(&entry(b"\x08\x01")), Err("it describes no thread"));
+        assert_eq!(parent_death_signal(&entry(b"\x08\x01")), Err("missing thread_core"));
         let mut number = *b"\x89\x01";
         clear(&mut number);
         assert_eq!(decode_varint(&mut number.as_slice()), Ok(0));
@@ -384,9 +377,9 @@ mod tests {
     #[test]
     fn refuses_what_is_no_inventory() {
         let good = image(IDS);
-        assert_eq!(network_id(&good[..5]), Err("it is too short"));
-        assert_eq!(network_id(&good[..good.len() - 1]), Err("its length doesn't match"));
-        assert_eq!(network_id(&image(&IDS[..10])), Err("it names no network"));
-        assert_eq!(network_id(b"MAGI\x02\0\0\0\x08\x02"), Err("it names no resources"));
+        assert_eq!(network_id(&good[..5]), Err("truncated header"));
+        assert_eq!(network_id(&good[..good.len() - 1]), Err("entry length mismatch"));
+        assert_eq!(network_id(&image(&IDS[..10])), Err("missing net_ns_id"));
+        assert_eq!(network_id(b"MAGI\x02\0\0\0\x08\x02"), Err("missing root_ids"));
     }
 }

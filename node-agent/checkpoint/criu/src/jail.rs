@@ -1,10 +1,12 @@
-//! Gives the CRIU of a restore a root directory that has little of the node.
+//! Confines CRIU to a minimal root filesystem during a restore.
 //!
-//! CRIU works on the container's files before it has made them the root. A path that leaves them then ends up in CRIU's own root.
-//! That is a small tmpfs, to which only the node's root can write. It has programs and libraries (read-only), three devices, the
-//! container's mounts, and `/proc` and `/sys`: the kernel lets a user namespace mount these two only where they are mounted already.
+//! CRIU operates on the container's files before it pivots into them, so a path that escapes the container
+//! resolves in CRIU's own root. That root is a small tmpfs writable only by the node's root user. It holds
+//! binaries and libraries (read-only), three devices, the container's mounts, and `/proc` and `/sys`, which
+//! the kernel lets a user namespace mount only if they are already mounted.
 //!
-//! This stops stray paths. It wouldn't stop code that runs as CRIU, which is still root.
+//! The jail contains path traversal. It does not contain code execution inside CRIU, which still runs as
+//! root.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, CString};
@@ -19,51 +21,53 @@ use rustix::mount::{
 };
 use rustix::process::{chdir, pivot_root, umask};
 
-/// What it takes to start CRIU, or the script that starts it.
+/// Host paths needed to execute CRIU or its wrapper script.
 const PROGRAMS: [&str; 6] = ["/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache"];
 
-/// What CRIU needs of the kernel. What is mounted below these paths stays outside, such as the node's cgroups.
+/// Kernel filesystems and devices that CRIU needs. Their submounts, such as the node's cgroups, are left out
+/// of the jail.
 const KERNEL: [&str; 5] = ["/proc", "/sys", "/dev/null", "/dev/zero", "/dev/urandom"];
 
-/// Where the node's root is while the new root is filled.
+/// Temporary mount point of the node's root while the jail is populated.
 const OLD_ROOT: &CStr = c".node";
 
-/// How CRIU sees something of the node.
+/// How a host path is bind-mounted into the CRIU jail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shown {
-    /// CRIU can't change it.
     ReadOnly,
-    /// With the flags that it has.
+    /// Non-recursive bind mount that keeps the source's mount flags.
     Alone,
-    /// With the mounts below it. If it is a shared mount, also with those that come later.
+    /// Recursive bind mount. If the source is a shared mount, later submounts propagate too.
     WithMounts,
 }
 
-/// A new root, planned before the fork.
+/// The layout of CRIU's root filesystem, computed before the fork.
 #[derive(Debug)]
 pub struct Jail {
-    /// The mount points and the directories above them, each with whether it is a directory. Parents come first.
+    /// Mount points and their ancestors, each with an is-directory flag. Parents sort first.
     places: BTreeSet<(CString, bool)>,
-    /// What is mounted, by its path in the new root. Parents come first.
+    /// Bind mount sources, keyed by target path in the jail. Parents sort first.
     binds: BTreeMap<CString, (CString, Shown)>,
 }
 
-/// What CRIU must see of a container's mounts. The root, and the mounts beside it, may be mounted after CRIU has started.
+/// Returns the bind mounts that give CRIU access to a container's mounts. The rootfs and its sibling mounts
+/// may be mounted after CRIU starts.
 pub fn of_container<'a>(root: &'a Path, mounts: impl Iterator<Item = &'a Path>) -> Vec<(&'a Path, Shown)> {
     let above = root.parent().unwrap_or(root);
     let elsewhere = mounts.filter(|mount| !mount.starts_with(above));
     elsewhere.chain([above]).map(|path| (path, Shown::WithMounts)).collect()
 }
 
-/// Opens a directory for CRIU, as a mount of its own. From an ordinary descriptor `..` would lead to all of the node.
+/// Opens a directory for CRIU as a detached mount. With an ordinary descriptor, `..` would reach the node's
+/// whole filesystem.
 pub fn open_alone(dir: &Path) -> io::Result<OwnedFd> {
     Ok(open_tree(CWD, dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?)
 }
 
 impl Jail {
-    /// Plans a root in which `program` can run.
+    /// Plans a jail in which `program` can run.
     pub(crate) fn around(program: &Path) -> io::Result<Self> {
-        // CRIU puts the container's mounts together below `/tmp`.
+        // CRIU assembles the container's mount tree under `/tmp`.
         let mut jail = Self { places: [(c"/tmp".to_owned(), true)].into(), binds: BTreeMap::new() };
         let real = program.canonicalize()?;
         let homes = [program, &real].into_iter().filter_map(Path::parent);
@@ -74,7 +78,7 @@ impl Jail {
         Ok(jail)
     }
 
-    /// Lets CRIU find the node's `source` at the path `at`.
+    /// Adds a bind mount of the host path `source` at `at` in the jail.
     pub(crate) fn show(&mut self, source: &Path, at: &Path, shown: Shown) -> io::Result<()> {
         let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
         let at: PathBuf = Path::new("/").join(at).components().collect();
@@ -86,10 +90,12 @@ impl Jail {
         Ok(())
     }
 
-    /// Makes the root and enters it. This runs between fork and exec, in a mount namespace of the child's own, and allocates nothing.
+    /// Builds the jail and pivots into it. Runs between fork and exec in the child's private mount namespace,
+    /// so it must not allocate.
     pub fn enter(&self) -> io::Result<()> {
         let inert = MountFlags::NOSUID | MountFlags::NODEV;
-        // Any directory will do. After pivot_root(2) its own content can be seen again.
+        // Any directory works as the mount point. Its original contents are visible again after
+        // pivot_root(2).
         mount(c"tmpfs", c"/tmp", c"tmpfs", inert, c"mode=755,size=1m")?;
         chdir(c"/tmp")?;
         mkdir(OLD_ROOT, Mode::RWXU)?;
@@ -110,7 +116,7 @@ impl Jail {
         Ok(rmdir(OLD_ROOT)?)
     }
 
-    /// This comes before all binds, so that nothing is made on the node.
+    /// Creates the mount points. Must run before any bind mount, so that nothing is created on the host.
     fn make_places(&self) -> io::Result<()> {
         let before = umask(Mode::empty());
         for (place, is_directory) in &self.places {

@@ -1,18 +1,19 @@
-//! Has CRIU restore a container into the user and network namespaces of another container.
+//! Makes CRIU restore a container into the user and network namespaces of another container.
 //!
-//! The containers of a task share a network. To restore a TCP connection, a process must be in the user namespace that owns this
-//! network. But CRIU always makes a new user namespace: its option `--join-ns` takes effect only after the other namespaces have
-//! been made, which then have the wrong owner. So we trace CRIU for the moment in which it makes the container's first process,
-//! and make that one call differently:
+//! The containers of a task share a network namespace. To restore a TCP connection, a process must be in the
+//! user namespace that owns that network namespace. But CRIU always creates a new user namespace: `--join-ns`
+//! takes effect only after the other namespaces are created, which then have the wrong owner. So we ptrace
+//! CRIU while it creates the container's init and rewrite that one syscall:
 //!
 //! ```text
-//! CRIU:       clone3(new user namespace, ...) is held back -> forks -------------------------------> reaps the go-between
-//! go-between:                                                 enters the namespaces -> clone3(...) -> is killed
-//! init:                                                                                a child of CRIU, as CRIU expects
+//! CRIU:    clone3(new user namespace, ...) is skipped -> forks --------------------------------> reaps the helper
+//! helper:                                                joins the namespaces -> clone3(...) -> is killed
+//! init:                                                                          a child of CRIU, as CRIU expects
 //! ```
 //!
-//! Next CRIU writes the two maps of ids. The kernel refuses, because the namespace has the same maps already. We tell CRIU that
-//! the writes have succeeded, and stop tracing. If anything fails, the kernel kills CRIU; nothing of the container has run then.
+//! CRIU then writes `uid_map` and `gid_map`. The kernel rejects both writes, because the namespace already
+//! has the same maps. We fake their success and detach. If anything fails, the kernel kills CRIU before any
+//! container code has run.
 
 use std::fs::File;
 use std::io;
@@ -28,16 +29,16 @@ use nix::unistd::Pid;
 use crate::Shares;
 use checkpoint_process::sys::ptrace::{self, Registers, Resume, SignalMask, Stop};
 
-/// How long the tracing thread may take for a step that is due.
+/// Timeout for the tracer thread to report a step that should already be complete.
 const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The length of the instruction `syscall`.
+/// Length of the x86-64 `syscall` instruction.
 const SYSCALL_BYTES: u64 = 2;
 
 /// The offset of `exit_signal` in `struct clone_args` (clone3(2)). The flags come first.
 const EXIT_SIGNAL_OFFSET: u64 = 32;
 
-/// The thread that traces CRIU.
+/// Handle to the thread that ptraces CRIU to restore a container into another container's namespaces.
 #[derive(Debug)]
 pub struct Joining {
     steps: mpsc::Receiver<io::Result<()>>,
@@ -45,11 +46,12 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// Begins to trace a CRIU that waits in `pre-restore`. `main` is a process in the namespaces that are to be shared.
+    /// Attaches to a CRIU process that is waiting in `pre-restore`. `main` is a process in the namespaces to
+    /// join.
     pub fn begin(criu: i32, main: i32, shares: Shares) -> io::Result<Self> {
         let (tell, steps) = mpsc::channel();
         let trace = move || {
-            // If nobody listens, the restore has failed for another reason.
+            // If the receiver is gone, the restore has already failed for another reason.
             let _unheard = tell.send(ptrace::seize_or_kill(criu).and_then(|()| ptrace::interrupt(criu)));
             let _unheard = tell.send(steer(criu, main, shares));
         };
@@ -58,19 +60,19 @@ impl Joining {
         Ok(joining)
     }
 
-    /// Makes sure that the init is in the shared namespaces. Call this in `setup-namespaces`.
+    /// Confirms that the restored init has joined the shared namespaces. Call this in `setup-namespaces`.
     pub fn end(self) -> io::Result<()> {
         self.await_step()?;
         self.thread.join().map_err(|_| io::Error::other("the tracing thread panicked"))
     }
 
-    /// Why the thread has given up, if it has.
+    /// Returns the tracer thread's error, if it has failed.
     pub fn failure(self) -> Option<io::Error> {
         self.steps.try_recv().ok()?.err()
     }
 
     fn await_step(&self) -> io::Result<()> {
-        let unexpected = |_| io::Error::other("this CRIU doesn't make its first process as CRIU 4 does");
+        let unexpected = |_| io::Error::other("unsupported CRIU version: it does not create the init process like CRIU 4");
         self.steps.recv_timeout(TRACER_TIMEOUT).map_err(unexpected)?
     }
 }
@@ -78,7 +80,7 @@ impl Joining {
 fn steer(criu: i32, main: i32, shares: Shares) -> io::Result<()> {
     ptrace::await_stop(criu)?;
     let clone = await_clone(criu)?;
-    // CRIU would take the end of the go-between for a failure. It gets the signal when there is nothing left to reap.
+    // CRIU would treat the helper's exit as a failure, so block signals until the helper has been reaped.
     let mask = ptrace::signal_mask(criu)?;
     ptrace::set_signal_mask(criu, SignalMask::MAX)?;
     ptrace::set_registers(criu, &Registers { orig_rax: u64::MAX, ..clone })?;
@@ -98,7 +100,7 @@ fn steer(criu: i32, main: i32, shares: Shares) -> io::Result<()> {
     ptrace::detach(criu.pid)
 }
 
-/// Lets CRIU run until it is about to make a user namespace.
+/// Runs CRIU until it enters the clone3 call that would create a user namespace.
 fn await_clone(criu: i32) -> io::Result<Registers> {
     loop {
         let call = next_call(criu)?;
@@ -108,7 +110,7 @@ fn await_clone(criu: i32) -> io::Result<Registers> {
     }
 }
 
-/// Lets CRIU run until the kernel has refused it a write, and makes that write a success.
+/// Runs CRIU until a write (of an ID map) fails with `EPERM`, and makes that write appear to succeed.
 fn accept_map(criu: i32) -> io::Result<()> {
     loop {
         let call = next_call(criu)?;
@@ -118,12 +120,13 @@ fn accept_map(criu: i32) -> io::Result<()> {
     }
 }
 
-/// Whether a tracee is in this call, with this result. A call that only begins has the result `ENOSYS`.
+/// Returns whether a tracee is stopped in syscall `number` with error `errno`. On syscall entry, the error is
+/// `ENOSYS`.
 fn is(call: &Registers, number: i64, errno: i32) -> bool {
     call.orig_rax.cast_signed() == number && call.rax.cast_signed() == -i64::from(errno)
 }
 
-/// Lets a tracee run until it enters or leaves a system call.
+/// Runs a tracee until its next syscall entry or exit.
 fn next_call(pid: i32) -> io::Result<Registers> {
     let mut signal = 0;
     loop {
@@ -136,7 +139,7 @@ fn next_call(pid: i32) -> io::Result<Registers> {
     }
 }
 
-/// The flags of a call of clone3.
+/// Reads the flags of a clone3 call from the tracee's memory.
 fn flags(pid: i32, clone: &Registers) -> io::Result<u64> {
     let mut bytes = [0; 8];
     memory(pid)?.read_exact_at(&mut bytes, clone.rdi)?;
@@ -151,10 +154,10 @@ fn word(value: i32) -> u64 {
     u64::from(value.cast_unsigned())
 }
 
-/// CRIU or a fork of it, stopped right behind CRIU's call of clone3.
+/// CRIU or one of its forks, ptrace-stopped just after the `syscall` instruction of CRIU's clone3 call.
 struct Stopped {
     pid: i32,
-    /// The registers with which CRIU has made that call.
+    /// CRIU's registers at its original clone3 call.
     clone: Registers,
 }
 
@@ -165,13 +168,14 @@ impl Stopped {
         self.call(libc::SYS_close, [process, 0]).map(drop)
     }
 
-    /// Makes CRIU's call without the new user namespace. The new process is a child of this one's parent.
+    /// Repeats CRIU's clone3 call without `CLONE_NEWUSER`. The new process is a sibling of this tracee
+    /// (`CLONE_PARENT`).
     fn make_sibling(&self) -> io::Result<Self> {
         let kept = flags(self.pid, &self.clone)? & !word(libc::CLONE_NEWUSER);
         let flags = kept | word(libc::CLONE_PARENT | libc::CLONE_PTRACE);
         let memory = memory(self.pid)?;
         memory.write_all_at(&flags.to_ne_bytes(), self.clone.rdi)?;
-        // A sibling inherits the signal that tells of its end, and may not name one.
+        // With `CLONE_PARENT`, the exit signal is inherited and `exit_signal` must be zero.
         memory.write_all_at(&[0; 8], self.clone.rdi + EXIT_SIGNAL_OFFSET)?;
         self.fork(libc::SYS_clone3, [self.clone.rdi, self.clone.rsi])
     }
@@ -182,14 +186,14 @@ impl Stopped {
         Ok(Self { pid, clone: self.clone })
     }
 
-    /// Kills a child and reaps it. A parent can do that only after the tracer has seen the end.
+    /// Kills and reaps a child of this tracee. The parent can reap it only after the tracer has seen it exit.
     fn reap(&self, child: &Self) -> io::Result<()> {
         kill(Pid::from_raw(child.pid), Signal::SIGKILL)?;
         waitpid(Pid::from_raw(child.pid), Some(WaitPidFlag::__WALL))?;
         self.call(libc::SYS_wait4, [word(child.pid), 0]).map(drop)
     }
 
-    /// Makes a system call. All arguments but the first two are zero.
+    /// Injects a syscall with two arguments. Arguments three to five are zero.
     fn call(&self, number: i64, [rdi, rsi]: [u64; 2]) -> io::Result<i32> {
         let (rip, rax) = (self.clone.rip - SYSCALL_BYTES, number.cast_unsigned());
         let call = Registers { rip, rax, orig_rax: u64::MAX, rdi, rsi, rdx: 0, r10: 0, r8: 0, ..self.clone };
@@ -199,7 +203,8 @@ impl Stopped {
         if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(result) }
     }
 
-    /// Makes it look as if CRIU's own call of clone3 had returned this result.
+    /// Sets up the tracee as if CRIU's original clone3 call had returned `result`, and restores its signal
+    /// mask.
     fn returns(&self, result: u64, mask: SignalMask) -> io::Result<()> {
         ptrace::set_registers(self.pid, &Registers { rax: result, orig_rax: u64::MAX, ..self.clone })?;
         ptrace::set_signal_mask(self.pid, mask)

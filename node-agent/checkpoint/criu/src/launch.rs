@@ -1,4 +1,4 @@
-//! Finds CRIU, and asks for its version and features.
+//! Locates and starts CRIU, and queries its version and features.
 
 use crate::rpc::{Kind, Request, feature_check};
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use crate::cache::{CacheError, KernelCache};
 use crate::jail::{Jail, Shown};
 use crate::session::{Place, Session, SessionError};
 
-/// The environment variable with the path of CRIU. It comes before all other places.
+/// Environment variable with the path of the CRIU binary. It overrides all other search locations.
 pub const ENVIRONMENT: &str = "DRAY_CRIU";
 
 /// The path at which `deploy/setup-host.sh` installs CRIU.
 const INSTALLED: &str = "/opt/dray/criu/criu";
 
-/// The oldest version that has the notifications and options which this crate uses.
+/// The oldest CRIU version with the notifications and options that this crate uses.
 const OLDEST: Version = Version { major: 4, minor: 0, sublevel: 0 };
 
 /// The CRIU that is installed on this machine.
@@ -26,42 +26,32 @@ pub struct Criu {
     cache: KernelCache,
 }
 
-/// Why CRIU can't be used.
+/// An error locating or querying the CRIU binary.
 #[derive(Debug, Error)]
 pub enum CriuError {
-    /// CRIU isn't installed.
-    #[error("no CRIU at {tried}: run deploy/setup-host.sh, or set {ENVIRONMENT}")]
+    #[error("CRIU not found (tried {tried}): run deploy/setup-host.sh or set {ENVIRONMENT}")]
     Missing {
-        /// The paths at which it was looked for.
+        /// Comma-separated list of the paths searched for CRIU.
         tried: String,
     },
-    /// CRIU doesn't answer.
-    #[error("ask {program} for its version")]
+    #[error("failed to query the version and features of {program}")]
     Ask {
-        /// The program.
         program: PathBuf,
-        /// The cause.
         #[source]
         cause: SessionError,
     },
-    /// CRIU is too old.
-    #[error("{program} is CRIU {version}; {OLDEST} or later is needed: run deploy/setup-host.sh")]
+    #[error("{program} is CRIU {version}, but {OLDEST} or later is required: run deploy/setup-host.sh")]
     Old {
-        /// The program.
         program: PathBuf,
-        /// Its version.
         version: Version,
     },
 }
 
-/// A version of CRIU.
+/// A CRIU release number, `major.minor.sublevel`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
-    /// The first number.
     pub major: i32,
-    /// The second number.
     pub minor: i32,
-    /// The third number.
     pub sublevel: i32,
 }
 
@@ -71,22 +61,18 @@ impl fmt::Display for Version {
     }
 }
 
-/// What CRIU can do with this kernel.
+/// The version of the installed CRIU and the optional features it supports on this kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Description {
-    /// CRIU's version.
     pub version: Version,
-    /// Whether CRIU can track changed pages by soft-dirty bits.
+    /// Whether CRIU can track dirty pages with soft-dirty bits.
     pub track_memory: bool,
-    /// Whether CRIU can serve pages after a restore.
+    /// Whether CRIU can serve pages on demand after a restore (userfaultfd).
     pub lazy_pages: bool,
 }
 
 impl Criu {
-    /// Looks for CRIU: at the path in `DRAY_CRIU`, at `/opt/dray/criu/criu`, then in `PATH`.
-    ///
-    /// # Errors
-    /// When there is none. The error's text says how to install it.
+    /// Locates the CRIU binary: the path in `DRAY_CRIU` if set, otherwise `/opt/dray/criu/criu`, then `PATH`.
     pub fn find() -> Result<Self, CriuError> {
         let mut tried = Vec::new();
         for program in candidates() {
@@ -104,33 +90,32 @@ impl Criu {
         Self { program, cache: KernelCache::default() }
     }
 
-    /// The path of the program.
+    /// Returns the path of the CRIU binary.
     #[must_use]
     pub fn program(&self) -> &Path {
         &self.program
     }
 
-    /// Makes sure that later starts find a cache of what CRIU knows of the kernel. That saves 30 to 45 ms each time. Call
-    /// this when an agent starts, and before a restore.
+    /// Populates CRIU's kernel feature cache, which saves 30 to 45 ms on every later CRIU start. Call this at
+    /// agent startup and before a restore.
     ///
     /// # Errors
-    /// When CRIU can't be started, or the cache can't be kept. Everything works without the cache, only slower.
+    /// Fails if CRIU cannot be started or the cache cannot be stored. CRIU still works without the cache,
+    /// only slower.
     pub fn warm(&mut self) -> Result<(), CacheError> {
         self.cache = KernelCache::warm(&self.program)?;
         Ok(())
     }
 
-    /// Starts CRIU in `place`, where it waits for a request.
-    ///
-    /// # Errors
-    /// When the place can't be opened, or the program can't be started.
+    /// Starts a CRIU process in the environment `place`. The process then waits for a request.
     pub fn start(&self, place: Place) -> Result<Session, SessionError> {
         let mut setup = place.setup()?;
         setup.mounts.extend(self.cache.mount());
         Session::start(&self.program, setup)
     }
 
-    /// Starts CRIU in `place`, with a root of its own. Of the node's data it sees only the paths in `shown`.
+    /// Starts a CRIU process in the environment `place`, confined to a jail that exposes only the host data
+    /// paths in `shown`.
     pub fn start_jailed(&self, place: Place, shown: &[(&Path, Shown)]) -> Result<Session, SessionError> {
         let failed = |cause| SessionError::Start { program: self.program.clone(), cause };
         let mut jail = Jail::around(&self.program).map_err(failed)?;
@@ -144,10 +129,10 @@ impl Criu {
         Session::start(&self.program, setup)
     }
 
-    /// Asks CRIU for its version and features.
+    /// Queries CRIU's version and features.
     ///
     /// # Errors
-    /// When CRIU can't be started, or is too old.
+    /// Fails if CRIU cannot be started or is too old.
     pub fn describe(&self) -> Result<Description, CriuError> {
         let ask = |cause: SessionError| CriuError::Ask { program: self.program.clone(), cause };
         let mut session = self.start(Place::default()).map_err(ask)?;

@@ -1,6 +1,7 @@
-//! CRIU as a program: finding it, and talking to it.
+//! Locates the CRIU binary and drives it over RPC.
 //!
-//! Every conversation has a process of its own, `criu swrk`. Both sides send protobuf messages over a pair of sockets.
+//! Each RPC session has its own `criu swrk` process and exchanges protobuf messages with it over a socket
+//! pair.
 
 mod breakpoints;
 pub mod cache;

@@ -1,35 +1,36 @@
-//! Reads the end of CRIU's log. It is part of every error, because CRIU's answer names only the first thing that went
-//! wrong.
+//! Reads the tail of CRIU's log. Errors include it because CRIU's RPC response reports only the first
+//! failure.
 
 use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// How many lines of the log an error has.
+/// Number of CRIU log lines included in an error.
 const LINES: usize = 12;
 
-/// Lines that CRIU logs even when all is well. The limit can't be raised without `CAP_SYS_RESOURCE`, the clone flags have worked
-/// on every kernel since 3.8, and in place of an earlier dump CRIU finds our gate (`withhold::gate`).
+/// Harmless lines that CRIU logs even on success: the limit cannot be raised without `CAP_SYS_RESOURCE`, the
+/// clone flags work on every kernel since 3.8, and CRIU finds our gate (`withhold::gate`) where it looks for
+/// a parent dump.
 const ALWAYS: [&str; 3] = [
     "Can't setup RLIMIT_NOFILE for self",
     "Set CLONE_PARENT | CLONE_NEWPID",
     "Unable to open inventory.img: Not a directory",
 ];
 
-/// The last lines of a log.
+/// The last lines of a CRIU log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogTail {
     lines: Vec<String>,
 }
 
 impl LogTail {
-    /// Reads the end of the log at `path`. If it can't be read, the text says so: this is called while another error is
-    /// being reported.
+    /// Reads the tail of the log at `path`. Never fails, because it runs while another error is being
+    /// reported: a read error becomes the text of the tail.
     #[must_use]
     pub fn read(path: &Path) -> Self {
         match fs::read(path) {
             Ok(bytes) => Self::of(&String::from_utf8_lossy(&bytes)),
-            Err(cause) => Self { lines: vec![format!("(no log at {}: {cause})", path.display())] },
+            Err(cause) => Self { lines: vec![format!("(failed to read CRIU log {}: {cause})", path.display())] },
         }
     }
 
@@ -45,10 +46,11 @@ impl LogTail {
 
 impl fmt::Display for LogTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Lists and events show only the first line of an error. CRIU's first error is the cause of its later ones.
+        // Listings and events show only the first line of an error, so lead with CRIU's first error, which
+        // causes the later ones.
         let cause = self.lines.iter().find(|line| line.contains("Error (")).or(self.lines.last());
-        let Some(cause) = cause else { return f.write_str("CRIU's log is empty") };
-        write!(f, "{cause}\nCRIU's log ends:")?;
+        let Some(cause) = cause else { return f.write_str("CRIU log is empty") };
+        write!(f, "{cause}\nlast lines of the CRIU log:")?;
         self.lines.iter().try_for_each(|line| write!(f, "\n  {line}"))
     }
 }

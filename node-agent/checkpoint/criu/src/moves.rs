@@ -1,9 +1,8 @@
-//! Makes moves between cgroups quick.
+//! Keeps the cost of attaching a process to a cgroup out of the freeze time.
 //!
-//! Before the kernel moves a process to another cgroup, it makes sure that nobody forks. For that it waits for a grace
-//! period of RCU: 8 to 16 ms, while the container stands still. It doesn't wait again if it has just waited for another
-//! move. For 10 ms and more, the next move then takes only a twentieth of a millisecond. So a thread of ours keeps moving
-//! itself to the cgroup that it is in.
+//! Before the kernel attaches a process to a cgroup, it blocks forks, which waits for an RCU grace period: 8
+//! to 16 ms while the container is frozen. For 10 ms or more after one attach, the next one skips that wait
+//! and takes only 0.05 ms. So a background thread repeatedly re-attaches this process to its current cgroup.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,11 +12,11 @@ use std::time::Duration;
 
 use crate::cgroups::own_cgroups;
 
-/// The pause between two moves.
+/// Interval between writes to `cgroup.procs`.
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// As long as this value lives, moving a process to another cgroup is quick, after the first 8 to 16 ms. It also makes
-/// every fork on the machine a little slower, so it should not live for long.
+/// RAII guard that makes attaching a process to a cgroup fast, after an initial 8 to 16 ms. It slightly slows
+/// every fork on the machine, so hold it only briefly.
 #[derive(Debug)]
 pub struct QuickMoves {
     stop: Option<Sender<()>>,
@@ -26,7 +25,8 @@ pub struct QuickMoves {
 }
 
 impl QuickMoves {
-    /// Begins to move. `dirs` are cgroups, of which one must be in a hierarchy that this process is in, too.
+    /// Starts the background thread that re-attaches this process to its own cgroup, in the hierarchy of the
+    /// first of `dirs`.
     #[must_use]
     pub fn begin(dirs: &[PathBuf]) -> Self {
         let own = own_cgroups(dirs.get(..1).unwrap_or_default()).unwrap_or_default();
@@ -37,7 +37,8 @@ impl QuickMoves {
         let (stop, stopped) = channel();
         let move_on = move || {
             loop {
-                // Cgroup v2 refuses the move if the cgroup has children with controllers. The kernel has waited then, too.
+                // Cgroup v2 rejects the write if the cgroup has children with controllers, but only after the
+                // RCU wait.
                 let _moved = fs::write(&door, "0");
                 let _told = tell.send(());
                 if stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout) {
@@ -45,15 +46,15 @@ impl QuickMoves {
                 }
             }
         };
-        // Without the thread, moves are slow, and nothing else happens.
+        // Failing to spawn the thread only makes cgroup attaches slower.
         let thread = thread::Builder::new().name("moves".to_owned()).spawn(move_on).ok();
         Self { stop: Some(stop), quick, thread }
     }
 
-    /// Waits until moves are quick.
+    /// Blocks until the initial RCU grace period has passed and cgroup attaches are fast.
     #[must_use]
     pub fn once_quick(self) -> Self {
-        // If the thread doesn't run, there is nothing to wait for.
+        // Returns immediately if the thread is not running.
         let _quick = self.quick.recv();
         self
     }

@@ -1,13 +1,14 @@
-//! Lets CRIU open the namespaces of a first process that was restored and isn't "dumpable".
+//! Lets CRIU open the namespaces of a previously restored init process that is not "dumpable".
 //!
-//! A process that changes its user without an exec stops being dumpable (prctl(2)). To open its `/proc/PID/ns/*` then takes
-//! `CAP_SYS_PTRACE` in the user namespace of its last exec (ptrace(2), "Ptrace access mode checking"). A restored process is a
-//! fork of CRIU, so that namespace is the node's. But during a dump, a child of CRIU enters the container's user namespace,
-//! and opens these files from there. The kernel refuses, and CRIU says "One or more namespaces doesn't belong to the target
-//! user namespace".
+//! A process that changes its user without an exec stops being dumpable (prctl(2)). Opening its
+//! `/proc/PID/ns/*` then requires `CAP_SYS_PTRACE` in the user namespace of its last exec (ptrace(2), "Ptrace
+//! access mode checking"). A restored process is a fork of CRIU, so that namespace is the node's. But during
+//! a dump, a child of CRIU enters the container's user namespace and opens these files from there. The kernel
+//! denies access, and CRIU reports "One or more namespaces doesn't belong to the target user namespace".
 //!
-//! So CRIU inherits open descriptors of the namespaces. In CRIU's own mount namespace, `/proc/PID/ns` is covered by a
-//! directory of links to these descriptors. The container isn't touched: its process stays as protected as it was.
+//! As a workaround, CRIU inherits open descriptors for the namespaces, and a directory of symlinks to those
+//! descriptors is mounted over `/proc/PID/ns` in CRIU's private mount namespace. The container is not
+//! modified and stays non-dumpable.
 
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
@@ -21,11 +22,12 @@ use crate::Place;
 use crate::sys::ChildMount;
 
 impl Place {
-    /// Lets CRIU open the namespaces of `init` from any user namespace. If that takes links, they are made in `dir`.
+    /// Lets CRIU open the namespaces of `init` from any user namespace. Any symlinks needed for that are
+    /// created in `dir`.
     pub fn show_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
         let namespaces = PathBuf::from(format!("/proc/{init}/ns"));
-        // The files of a process that isn't dumpable belong to the root of that user namespace (proc_pid(5)). If the
-        // process has ended, CRIU will say so.
+        // The `/proc` files of a non-dumpable process are owned by root of the user namespace of its last
+        // exec (proc_pid(5)). If the process has exited, CRIU reports that.
         if !namespaces.metadata().is_ok_and(|found| found.uid() == 0) {
             return Ok(());
         }
@@ -47,13 +49,13 @@ impl Place {
     }
 }
 
-/// What a container shares with the main container of its task.
+/// The namespaces that a secondary container shares with the main container of its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Shares {
-    /// The network, and the user namespace that owns the network.
+    /// The network namespace and the user namespace that owns it.
     Network,
-    /// The network, the user namespace and the pid namespace.
+    /// The network, user and PID namespaces.
     Processes,
 }
 

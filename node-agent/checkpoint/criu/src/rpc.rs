@@ -1,22 +1,23 @@
-//! CRIU's wire messages: the part of its MIT-licensed `rpc.proto` that this crate uses, field numbers as there.
+//! CRIU's RPC messages: the subset of its MIT-licensed `rpc.proto` that this crate uses, with the same field
+//! numbers.
 
 use prost::{Enumeration, Message};
 
-/// What a request asks for, and what a response answers.
+/// The type of a CRIU RPC request or response (`criu_req_type`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub enum Kind {
-    /// Nothing: CRIU could not make sense of a request.
+    /// CRIU did not understand the request.
     Empty = 0,
     /// Checkpoint a process tree.
     Dump = 1,
-    /// Bring one back.
+    /// Restore a process tree.
     Restore = 2,
-    /// A notification from CRIU, and the client's answer to it.
+    /// A notification from CRIU, or the client's reply to one.
     Notify = 6,
-    /// Ask which optional features kernel and CRIU have together.
+    /// Query which optional features both CRIU and the kernel support.
     FeatureCheck = 9,
-    /// Ask for CRIU's version.
+    /// Query CRIU's version.
     Version = 10,
 }
 
@@ -24,36 +25,36 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub enum CgroupMode {
-    /// Not at all; the caller puts the restored tree where it belongs.
+    /// CRIU ignores cgroups; the caller places the restored process tree in its cgroup.
     Ignore = 0,
 }
 
-/// How CRIU keeps packets away during a dump.
+/// How CRIU blocks network traffic during a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub enum NetworkLock {
-    /// Not at all; the caller has its own shield.
+    /// CRIU blocks nothing; the caller blocks ingress traffic itself.
     Skip = 3,
 }
 
 /// A file descriptor of the client that takes the place of a dumped resource.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct InheritFd {
-    /// The resource, for example `pipe:[4711]`.
+    /// The dumped resource to replace, for example `pipe:[4711]`.
     #[prost(string, required, tag = "1")]
     pub key: String,
-    /// The number of the descriptor, open in the CRIU process.
+    /// The descriptor number in the CRIU process.
     #[prost(int32, required, tag = "2")]
     pub fd: i32,
 }
 
-/// The options of a dump or a restore.
+/// The options of a CRIU dump or restore request.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Options {
     /// The image directory: a descriptor of the *client*, opened by CRIU through `/proc/<client>/fd`.
     #[prost(int32, required, tag = "1")]
     pub images_dir_fd: i32,
-    /// The root of the tree to dump, as CRIU's pid namespace numbers it.
+    /// Root process of the tree to dump, as a PID in CRIU's PID namespace.
     #[prost(int32, optional, tag = "2")]
     pub pid: Option<i32>,
     /// Dump and restore established TCP connections.
@@ -62,167 +63,161 @@ pub struct Options {
     /// Dump and restore file locks.
     #[prost(bool, optional, tag = "8")]
     pub file_locks: Option<bool>,
-    /// 0 (nothing) to 4 (everything).
+    /// CRIU log verbosity, from 0 (nothing) to 4 (everything).
     #[prost(int32, optional, tag = "9")]
     pub log_level: Option<i32>,
     /// The log file's name within the work directory.
     #[prost(string, optional, tag = "10")]
     pub log_file: Option<String>,
-    /// Send notifications to the client and wait for its answers.
+    /// Send notifications to the client and wait for its replies.
     #[prost(bool, optional, tag = "12")]
     pub notify_scripts: Option<bool>,
     /// The mount point that becomes the restored tree's root.
     #[prost(string, optional, tag = "13")]
     pub root: Option<String>,
-    /// The directory for the log: a descriptor of the client.
+    /// The directory for CRIU's log, as a descriptor of the client.
     #[prost(int32, optional, tag = "17")]
     pub work_dir_fd: Option<i32>,
-    /// Carry unlinked files that still have other links.
+    /// Allow dumping unlinked open files that still have other hard links.
     #[prost(bool, optional, tag = "18")]
     pub link_remap: Option<bool>,
     /// Descriptors that replace dumped resources.
     #[prost(message, repeated, tag = "27")]
     pub inherit_fd: Vec<InheritFd>,
-    /// What to do with cgroups.
     #[prost(enumeration = "CgroupMode", optional, tag = "34")]
     pub manage_cgroups_mode: Option<i32>,
-    /// The largest unlinked file to carry in the images, in bytes.
+    /// Maximum size in bytes of an unlinked file that is stored in the images (a ghost file).
     #[prost(uint32, optional, tag = "35")]
     pub ghost_limit: Option<u32>,
-    /// Where watched files may be, as paths in the dumped root.
+    /// Paths in the container that CRIU scans to resolve the files of inotify watches.
     #[prost(string, repeated, tag = "36")]
     pub irmap_scan_paths: Vec<String>,
-    /// Resources that aren't CRIU's business, for example `mnt[/dev]:dev`.
+    /// Resources that CRIU does not dump because the client provides them, for example `mnt[/dev]:dev`.
     #[prost(string, repeated, tag = "37")]
     pub external: Vec<String>,
     /// Namespaces to restore empty, as `CLONE_NEW*` bits.
     #[prost(uint32, optional, tag = "38")]
     pub empty_ns: Option<u32>,
-    /// The freezer cgroup to find the tree's threads in.
+    /// The freezer cgroup that contains the threads to dump.
     #[prost(string, optional, tag = "44")]
     pub freeze_cgroup: Option<String>,
-    /// Hand the masters of terminals to the client.
+    /// Pass pseudoterminal masters to the client.
     #[prost(bool, optional, tag = "50")]
     pub orphan_pts_master: Option<bool>,
-    /// A file with further options, written as on the command line.
+    /// A CRIU config file with additional options in command-line syntax.
     #[prost(string, optional, tag = "51")]
     pub config_file: Option<String>,
-    /// Restore connections that were established as closed.
+    /// Restore established TCP connections as closed.
     #[prost(bool, optional, tag = "52")]
     pub tcp_close: Option<bool>,
-    /// What to do about packets.
     #[prost(enumeration = "NetworkLock", optional, tag = "64")]
     pub network_lock: Option<i32>,
 }
 
-/// Optional features; asked with `true`, answered with whether they work.
+/// Optional CRIU features. A request sets those to check to `true`; the response reports whether they are
+/// supported.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Features {
-    /// Tracking of changed pages (soft-dirty).
+    /// Dirty page tracking with soft-dirty bits.
     #[prost(bool, optional, tag = "1")]
     pub mem_track: Option<bool>,
-    /// Pages served after the restore (userfaultfd).
+    /// On-demand paging after a restore (userfaultfd).
     #[prost(bool, optional, tag = "2")]
     pub lazy_pages: Option<bool>,
 }
 
-/// One message to CRIU.
+/// An RPC message sent to CRIU.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Request {
-    /// What is asked.
     #[prost(enumeration = "Kind", required, tag = "1")]
     pub kind: i32,
-    /// For a dump or a restore.
+    /// Set in dump and restore requests.
     #[prost(message, optional, tag = "2")]
     pub options: Option<Options>,
-    /// For an answer to a notification: go on.
+    /// Set in the reply to a notification: whether CRIU should continue.
     #[prost(bool, optional, tag = "3")]
     pub notify_success: Option<bool>,
-    /// Wait for another request after this one.
+    /// Makes CRIU wait for another request after this one.
     #[prost(bool, optional, tag = "4")]
     pub keep_open: Option<bool>,
-    /// For a feature check.
+    /// Set in feature check requests.
     #[prost(message, optional, tag = "5")]
     pub features: Option<Features>,
 }
 
-/// What a restore answers.
+/// CRIU's response to a restore request.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct RestoreResult {
-    /// The restored init, or -1.
+    /// PID of the restored init, or -1.
     #[prost(int32, required, tag = "1")]
     pub pid: i32,
 }
 
-/// A notification.
+/// A notification that CRIU has reached an action script hook.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Notify {
-    /// Its name, for example `post-dump`.
+    /// The name of the hook, for example `post-dump`.
     #[prost(string, optional, tag = "1")]
     pub script: Option<String>,
-    /// The restored init, where there is one yet.
+    /// PID of the restored init, once it exists.
     #[prost(int32, optional, tag = "2")]
     pub pid: Option<i32>,
 }
 
-/// CRIU's version.
+/// CRIU's response to a version request.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct VersionNumbers {
-    /// The first number.
     #[prost(int32, required, tag = "1")]
     pub major: i32,
-    /// The second number.
     #[prost(int32, required, tag = "2")]
     pub minor: i32,
-    /// The third number.
     #[prost(int32, optional, tag = "4")]
     pub sublevel: Option<i32>,
 }
 
-/// One message from CRIU.
+/// An RPC message received from CRIU.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Response {
-    /// What is answered.
     #[prost(enumeration = "Kind", required, tag = "1")]
     pub kind: i32,
-    /// Whether it worked.
     #[prost(bool, required, tag = "2")]
     pub success: bool,
-    /// Of a restore.
+    /// Set in the response to a restore request.
     #[prost(message, optional, tag = "4")]
     pub restore: Option<RestoreResult>,
-    /// Of a notification.
+    /// Set if the message is a notification.
     #[prost(message, optional, tag = "5")]
     pub notify: Option<Notify>,
-    /// An `errno`, where CRIU has one.
+    /// The `errno` of a failure, if CRIU has one.
     #[prost(int32, optional, tag = "7")]
     pub errno: Option<i32>,
-    /// Of a feature check.
+    /// Set in the response to a feature check.
     #[prost(message, optional, tag = "8")]
     pub features: Option<Features>,
-    /// The *first* error CRIU logged, which need not be the one that mattered.
+    /// The *first* error that CRIU logged, which is not necessarily the fatal one.
     #[prost(string, optional, tag = "9")]
     pub message: Option<String>,
-    /// Of a version request.
+    /// Set in the response to a version request.
     #[prost(message, optional, tag = "10")]
     pub version: Option<VersionNumbers>,
 }
 
 impl Request {
-    /// A request of `kind` with nothing else set.
+    /// Creates a request of type `kind` with no other fields set.
     #[must_use]
     pub fn of(kind: Kind) -> Self {
         Self { kind: kind as i32, ..Self::default() }
     }
 
-    /// The answer to a notification.
+    /// Creates the reply to a notification, which makes CRIU continue or abort.
     #[must_use]
     pub fn answer(go_on: bool) -> Self {
         Self { notify_success: Some(go_on), ..Self::of(Kind::Notify) }
     }
 }
 
-/// Has CRIU check its features, for which it also probes the kernel. The conversation stays open.
+/// Builds a feature check request, which also makes CRIU probe the kernel. The RPC session stays open
+/// afterwards.
 pub(crate) fn feature_check() -> Request {
     let features = Features { mem_track: Some(true), lazy_pages: Some(true) };
     Request { features: Some(features), keep_open: Some(true), ..Request::of(Kind::FeatureCheck) }

@@ -1,13 +1,13 @@
-//! A conversation with one CRIU process.
+//! An RPC session with one CRIU process.
 //!
 //! ```text
 //! start ──► call (version, features) ──► drop
-//!      └──► run: request ─► notification ─► answer ─► ... ─► response ─► CRIU exits
+//!      └──► run: request ─► notification ─► reply ─► ... ─► response ─► CRIU exits
 //! ```
 //!
-//! **This module never kills CRIU.** While CRIU holds a container, it traces the container's tasks, and their TCP sockets
-//! are in repair mode. A killed CRIU can't undo that (see [`checkpoint_fixups::sockets`]). To end a conversation early, we close the
-//! socket. CRIU takes that for a refusal, undoes what it has done, and exits.
+//! **This module never kills CRIU.** While CRIU holds a container, it ptraces the container's threads and
+//! keeps their TCP sockets in repair mode. A killed CRIU cannot undo that (see [`crate::sockets`]). To abort
+//! a session, we close the socket: CRIU treats that as a failed hook, rolls back and exits.
 
 use checkpoint_process::error::chain;
 use std::fs::File;
@@ -32,32 +32,34 @@ use crate::log::LogTail;
 use crate::rpc::{Kind, Request, Response};
 use crate::sys::{self, CgroupVisit, ChildSetup};
 
-/// The size of our buffer. The largest message that CRIU sends has a few hundred bytes.
+/// Size of the RPC receive buffer. CRIU's largest message is a few hundred bytes.
 const MESSAGE_BYTES: usize = 64 << 10;
 
-/// A point of its work at which CRIU waits for an answer. The names are CRIU's.
+/// A hook point at which CRIU pauses and waits for a reply. The names match CRIU's action scripts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// During a dump: CRIU is ready, and has touched nothing yet.
+    /// During a dump: CRIU is ready and has not touched the container yet.
     PreDump,
-    /// During a dump: CRIU has seized the tasks, and has looked at none of them yet.
+    /// During a dump: CRIU has seized the threads but has not inspected them yet.
     QueryExtFiles,
-    /// During a dump: the images are complete, and the tasks are stopped. If the answer is a refusal, CRIU lets the tasks
-    /// go on, else it kills them.
+    /// During a dump: the images are complete and the threads are stopped. If the hook refuses, CRIU releases
+    /// the threads; otherwise it kills them.
     PostDump,
     /// During a restore: CRIU has read the images.
     PreRestore,
-    /// During a restore: the init exists in its namespaces, and has no children. Its network namespace is empty.
+    /// During a restore: init exists in its namespaces and has no children yet. Its network namespace is
+    /// empty.
     SetupNamespaces,
     /// During a restore: the mounts and all other namespaces exist.
     PostSetupNamespaces,
-    /// During a restore: the message has the master of a terminal, as a descriptor.
+    /// During a restore: the notification carries the descriptor of a pseudoterminal master.
     OrphanPtsMaster,
-    /// During a restore: the container is complete, and nothing of it has run. **This is the last moment to refuse.**
+    /// During a restore: the container is fully restored but has not run yet. **This is the last chance to
+    /// abort.**
     PostRestore,
-    /// During a restore: CRIU is about to let the container run. The answer changes nothing any more.
+    /// During a restore: CRIU is about to resume the container and ignores the reply.
     PreResume,
-    /// During a restore: the container runs.
+    /// During a restore: the container is running.
     PostResume,
     /// Another event, such as `network-lock` or `network-unlock`.
     Other(String),
@@ -81,107 +83,95 @@ impl Event {
     }
 }
 
-/// A message from CRIU that an [`Event`] has been reached.
+/// A message from CRIU reporting that it has reached an [`Event`].
 #[derive(Debug)]
 pub struct Notification {
-    /// The event.
     pub event: Event,
-    /// The process id of the restored init, if CRIU names it. It does at `setup-namespaces` and `post-restore`.
+    /// PID of the restored init. CRIU sends it at `setup-namespaces` and `post-restore`.
     pub pid: Option<i32>,
-    /// A descriptor that came with the message.
+    /// A file descriptor attached to the notification.
     pub fd: Option<OwnedFd>,
 }
 
-/// Why a hook refuses to go on.
+/// The error with which a hook aborts a dump or restore.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{reason}")]
 pub struct Refused {
-    /// The reason, for the user.
+    /// User-facing explanation of why the hook refused.
     pub reason: String,
 }
 
 impl Refused {
-    /// Refuses for `reason`.
     #[must_use]
     pub fn because(reason: impl Into<String>) -> Self {
         Self { reason: reason.into() }
     }
 }
 
-/// The answer of a hook.
+/// The result of a CRIU hook: `Ok` continues the dump or restore, `Err` aborts it.
 pub type Answer = Result<(), Refused>;
 
-/// Why a conversation failed.
+/// An error in an RPC session with CRIU.
 #[derive(Debug, Error)]
 pub enum SessionError {
-    /// CRIU can't be started.
-    #[error("start {program}")]
+    #[error("failed to start {program}")]
     Start {
-        /// The program.
         program: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The namespace or cgroup in which CRIU should start can't be opened.
-    #[error("open {path} to start CRIU there")]
+    /// A namespace, cgroup or jail path needed to start CRIU could not be opened.
+    #[error("failed to open {path} while setting up CRIU's environment")]
     Place {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The socket to CRIU failed.
-    #[error("talk to CRIU")]
+    #[error("failed to communicate with CRIU")]
     Talk(#[source] io::Error),
-    /// A message from CRIU can't be decoded.
-    #[error("decode CRIU's message")]
+    #[error("failed to decode RPC message from CRIU")]
     Decode(#[from] prost::DecodeError),
-    /// CRIU ended without an answer, because it was killed or has crashed. The state of the container is unknown.
-    #[error("CRIU ended without an answer ({status}). {said}{log}")]
+    /// CRIU crashed or was killed before responding. The state of the container is unknown.
+    #[error("CRIU exited without responding ({status}): {said}{log}")]
     Gone {
         /// CRIU's exit status.
         status: String,
-        /// What CRIU has written to its standard error.
         said: String,
-        /// The end of CRIU's log.
         log: LogTail,
     },
-    /// CRIU reports that it has failed. It has undone what it had done.
-    #[error("CRIU failed. {log}")]
+    /// CRIU reported a failure and rolled back its changes.
+    #[error("CRIU failed: {log}")]
     Failed {
-        /// The end of CRIU's log.
         log: LogTail,
     },
-    /// A hook refused, and CRIU has undone what it had done.
-    #[error("refused at {event:?}")]
+    /// A hook refused to continue, and CRIU rolled back its changes.
+    #[error("aborted in CRIU's {event:?} hook")]
     Refused {
         /// The event at which the hook refused.
         event: Event,
-        /// The reason.
         #[source]
         reason: Refused,
     },
 }
 
-/// In which namespaces and cgroups CRIU starts, and with which descriptors.
+/// The namespaces, cgroups, descriptors and mounts with which a CRIU process starts.
 #[derive(Debug, Default)]
 pub struct Place {
     /// The network namespace for CRIU, for example `/proc/4711/ns/net`.
     pub network: Option<PathBuf>,
-    /// Directories of cgroups that become the roots of a new cgroup namespace. CRIU itself stays in the caller's cgroups.
+    /// Cgroup directories that become the roots of CRIU's new cgroup namespace. CRIU itself stays in the
+    /// caller's cgroups.
     pub cgroups: Vec<PathBuf>,
-    /// Descriptors that CRIU inherits, under the numbers that they have here.
+    /// Descriptors that CRIU inherits, under the same numbers as in this process.
     pub inherit: Vec<OwnedFd>,
     /// Mounts that only CRIU sees.
     pub mounts: Vec<sys::ChildMount>,
 }
 
-/// A running CRIU that waits for requests.
+/// A running CRIU process and its RPC socket.
 #[derive(Debug)]
 pub struct Session {
-    // This field comes first, so that it is closed before the child is waited for.
+    // Declared first so that the socket is closed before waiting for the child.
     socket: Option<OwnedFd>,
     child: Child,
     process: OwnedFd,
@@ -196,7 +186,8 @@ impl Place {
     }
 }
 
-/// The files `cgroup.procs` of the cgroups to visit, and of those that this process is in, by hierarchy.
+/// Opens, for each hierarchy, `cgroup.procs` of the cgroup that CRIU joins temporarily and of this process's
+/// cgroup, to which it returns.
 fn visit(dirs: &[PathBuf]) -> Result<CgroupVisit, SessionError> {
     let door = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
     let back = crate::cgroups::own_cgroups(dirs)
@@ -236,25 +227,23 @@ impl Session {
         Ok(Self { socket: Some(ours), child, process, said })
     }
 
-    /// The process id of CRIU.
+    /// Returns the PID of the CRIU process.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Sends a request for which CRIU sends no notifications, and returns the response.
-    ///
-    /// # Errors
-    /// When the socket fails, or CRIU reports a failure.
+    /// Sends CRIU a request that triggers no notifications, and returns the response.
     pub fn call(&mut self, request: &Request) -> Result<Response, SessionError> {
         self.run(request, Path::new(""), &mut |_| Ok(()))
     }
 
-    /// Sends `request`, answers CRIU's notifications by `hook`, and returns the response. `log` is the file to which CRIU
-    /// logs.
+    /// Sends `request` to CRIU, passes each notification to `hook`, and returns the final response. `log` is
+    /// the path of CRIU's log file.
     ///
     /// # Errors
-    /// When a hook refuses, CRIU reports a failure, or CRIU ends without an answer ([`SessionError::Gone`]).
+    /// Fails if `hook` refuses, CRIU reports a failure, or CRIU exits without responding
+    /// ([`SessionError::Gone`]).
     pub fn run(
         &mut self,
         request: &Request,
@@ -277,7 +266,7 @@ impl Session {
             let event = Event::named(notify.script());
             let answer = hook(Notification { event: event.clone(), pid: notify.pid, fd });
             let sent = self.send(&Request::answer(answer.is_ok()));
-            // The first refusal is the reason. CRIU may call the hook again while it undoes its work.
+            // Keep the first refusal as the cause. CRIU may call the hook again while rolling back.
             refusal = refusal.or(answer.err().map(|reason| (event, reason)));
             if sent.is_err() {
                 return Err(self.gone(log));
@@ -292,8 +281,8 @@ impl Session {
         retry(|| sendmsg(socket, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)).map(drop)
     }
 
-    /// The next message. Returns nothing when CRIU has closed its end, or has ended. What CRIU restores may keep a copy of
-    /// that end open for longer.
+    /// Receives the next message, or `None` if CRIU has closed the socket or exited. Exit is checked
+    /// separately, because restored processes may keep CRIU's end of the socket open.
     fn receive(&self) -> Result<Option<(Response, Option<OwnedFd>)>, SessionError> {
         let mut bytes = vec![0_u8; MESSAGE_BYTES];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -301,7 +290,7 @@ impl Session {
         let Some(socket) = &self.socket else { return Ok(None) };
         let mut either = [PollFd::new(socket, PollFlags::IN), PollFd::new(&self.process, PollFlags::IN)];
         retry(|| poll(&mut either, None)).map_err(|errno| SessionError::Talk(errno.into()))?;
-        // A message that CRIU has sent before it ended is still received.
+        // A message that CRIU sent before exiting is still received.
         if either[0].revents().is_empty() {
             return Ok(None);
         }
@@ -336,16 +325,16 @@ impl Session {
         SessionError::Gone { status, said, log: LogTail::read(log) }
     }
 
-    /// Closes the socket, and waits for CRIU to end by itself.
+    /// Closes the socket, waits for CRIU to exit on its own and returns its exit status as text.
     fn end(&mut self) -> String {
         drop(self.socket.take());
-        // If another thread of ours traces CRIU, a wait in this thread would take the stops that the other thread waits
-        // for. So this thread waits for CRIU only after it has ended.
+        // If another of our threads is ptracing CRIU, waiting here would consume its ptrace stops. So poll
+        // the pidfd and call wait only after CRIU has exited.
         let mut ended = [PollFd::new(&self.process, PollFlags::IN)];
         let _ended = retry(|| poll(&mut ended, None));
         match self.child.wait() {
             Ok(status) => ExitStatus::to_string(&status),
-            // The shim reaps all its children in one place, and may have been faster.
+            // The shim reaps all its children centrally and may have reaped CRIU first.
             Err(cause) => cause.to_string(),
         }
     }
@@ -366,7 +355,7 @@ fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     }
 }
 
-/// An error and its causes as a refusal, which has only text.
+/// Converts an error and its causes into a hook refusal, which holds only text.
 pub fn refusal(error: &dyn std::error::Error) -> Refused {
     Refused { reason: chain(error) }
 }

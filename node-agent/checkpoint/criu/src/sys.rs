@@ -14,45 +14,48 @@ use nix::unistd::write;
 
 use crate::jail::Jail;
 
-/// What a child does between fork and exec. Everything is opened and allocated before the fork.
+/// The setup that a child process performs between fork and exec. Everything is opened and allocated before
+/// the fork.
 #[derive(Debug, Default)]
 pub(crate) struct ChildSetup {
-    /// The descriptors that stay open across exec, under their own numbers.
+    /// Descriptors that stay open across exec and keep their numbers.
     pub(crate) inherit: Vec<OwnedFd>,
     /// The network namespace that the child enters.
     pub(crate) network: Option<OwnedFd>,
-    /// The cgroup namespace that the child makes.
+    /// The cgroup namespace that the child creates.
     pub(crate) cgroups: Option<CgroupVisit>,
-    /// The mounts that the child makes in a mount namespace of its own. If there are none, it stays in its parent's.
+    /// Mounts that the child creates in a new mount namespace. With no mounts and no jail, the child stays in
+    /// its parent's namespace.
     pub(crate) mounts: Vec<ChildMount>,
-    /// The root that the child gets, in a mount namespace of its own.
+    /// The root directory that the child switches to, in a new mount namespace.
     pub(crate) jail: Option<Jail>,
 }
 
-/// A visit to other cgroups. The child makes a cgroup namespace there, whose roots are these cgroups.
+/// Describes a new cgroup namespace. The child temporarily joins other cgroups so that they become the
+/// namespace's roots.
 #[derive(Debug)]
 pub(crate) struct CgroupVisit {
-    /// The files `cgroup.procs` of the cgroups to visit.
+    /// The `cgroup.procs` files of the cgroups that become the namespace's roots.
     pub(crate) visit: Vec<OwnedFd>,
-    /// The files `cgroup.procs` of the cgroups to come back to. They are opened beforehand: inside the new namespace they
-    /// may be invisible, or (with `nsdelegate`) forbidden.
+    /// The `cgroup.procs` files of the cgroups to return to. They are opened in advance, because inside the
+    /// new namespace they may be invisible or, with `nsdelegate`, inaccessible.
     pub(crate) back: Vec<OwnedFd>,
 }
 
-/// A mount that the child makes.
+/// A mount that a child process creates between fork and exec.
 #[derive(Debug)]
 pub struct ChildMount {
-    /// The path to bind, or the name of a new file system.
+    /// The path to bind-mount, or the source name of a new file system.
     pub(crate) source: CString,
     /// The mount point.
     pub(crate) target: CString,
-    /// The type of the file system. None for a bind.
+    /// The file system type, or `None` for a bind mount.
     pub(crate) kind: Option<CString>,
 }
 
 impl ChildSetup {
-    /// Runs in the child. It may only make system calls, because the parent may have had other threads, whose locks are
-    /// held for ever here.
+    /// Performs the setup in the forked child. Must only make system calls, because locks held by the
+    /// parent's other threads are never released in the child.
     fn perform(&self) -> io::Result<()> {
         for fd in &self.inherit {
             fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty()))?;
@@ -85,7 +88,8 @@ impl ChildMount {
     }
 }
 
-/// Moves the calling process to the cgroups of these files. The kernel takes "0" for the process that writes.
+/// Moves the calling process into the cgroups with these `cgroup.procs` files. The kernel interprets "0" as
+/// the writing process.
 fn enter(doors: &[OwnedFd]) -> io::Result<()> {
     for door in doors {
         write(door, b"0")?;
@@ -93,7 +97,7 @@ fn enter(doors: &[OwnedFd]) -> io::Result<()> {
     Ok(())
 }
 
-/// Has the child of `command` perform `setup` before it becomes the program.
+/// Makes the child process of `command` perform `setup` before exec.
 pub(crate) fn prepare(command: &mut Command, setup: ChildSetup) {
     // SAFETY: the closure runs in the forked child and calls only `perform`, which makes system calls on data that was
     // allocated before the fork: it allocates nothing, takes no lock and reads no environment.

@@ -1,8 +1,8 @@
-//! Reads and writes the protobuf messages in CRIU's images, field by field.
+//! A strict, field-by-field protobuf codec for the messages in CRIU's images.
 //!
-//! The guard must see the same values as CRIU. Libraries differ in what they make of a field that comes twice, of a number that is
-//! too large, or of a text with a NUL byte. So this reader refuses all of these. Unlike prost's messages, it keeps the fields that
-//! it doesn't know, so that an image can be changed.
+//! Image validation must see the same values as CRIU. Protobuf libraries differ in how they handle duplicate
+//! fields, oversized integers and strings with a NUL byte, so this parser rejects all three. Unlike prost, it
+//! preserves unknown fields, so that an image can be rewritten.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -12,24 +12,25 @@ use std::path::Path;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 use thiserror::Error;
 
-/// The size of the largest image that the guard reads.
+/// Size limit for an image that validation reads.
 pub const IMAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// How many fields one message may have. A field takes more room in memory than in an image.
+/// Maximum number of fields in one message. Bounds memory use, because a parsed field is larger than its
+/// encoding.
 const FIELDS_MAX: usize = 1 << 20;
 
-/// What is wrong with a message.
+/// An error parsing a protobuf message in a CRIU image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Malformed {
-    /// The bytes are no message.
-    #[error("a message is damaged or too long")]
+    /// The bytes are not a valid message, or have too many fields.
+    #[error("protobuf message is corrupt or too long")]
     Damaged,
-    /// The field with this number isn't as expected.
-    #[error("field {0} of a message is missing, comes twice, or has a value that it can't have")]
+    /// The field with this number is missing, duplicated or invalid.
+    #[error("protobuf field {0} is missing, duplicated or has an invalid value")]
     Field(u32),
 }
 
-/// A message: its fields with their numbers.
+/// A schema-less protobuf message: a list of field numbers and values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Message<'a>(Vec<(u32, Value<'a>)>);
 
@@ -39,7 +40,7 @@ enum Value<'a> {
     Bytes(Cow<'a, [u8]>),
 }
 
-/// The entries of an image. `body` begins behind the magic numbers.
+/// Parses the length-prefixed entries of a CRIU image. `body` starts after the magic numbers.
 pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, Malformed>> {
     std::iter::from_fn(move || {
         let rest = Some(std::mem::take(&mut body)).filter(|rest| !rest.is_empty())?;
@@ -52,7 +53,7 @@ pub fn entries(mut body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, Malf
     })
 }
 
-/// What follows the magic numbers in an image with these entries.
+/// Encodes entries as the body of a CRIU image, the part after the magic numbers.
 #[must_use]
 pub fn body(entries: &[Message<'_>]) -> Vec<u8> {
     let mut body = Vec::new();
@@ -72,7 +73,6 @@ impl<'a> Message<'a> {
         if rest.is_empty() { Ok(Self(fields)) } else { Err(Malformed::Damaged) }
     }
 
-    /// The message as bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -88,30 +88,30 @@ impl<'a> Message<'a> {
         out
     }
 
-    /// Replaces all values of a field by these numbers.
+    /// Replaces all values of a field with the given 32-bit integers.
     pub fn set_numbers(&mut self, field: u32, numbers: impl IntoIterator<Item = u32>) {
         self.set(field, numbers.into_iter().map(|number| Value::Number(number.into())));
     }
 
-    /// Replaces all values of a field by one number of 64 bits.
+    /// Replaces all values of a field with one 64-bit integer.
     pub fn set_long(&mut self, field: u32, number: u64) {
         self.set(field, std::iter::once(Value::Number(number)));
     }
 
-    /// Replaces all values of a field by these texts or encoded messages.
+    /// Replaces all values of a field with the given strings or encoded messages.
     pub fn set_bytes(&mut self, field: u32, all: impl IntoIterator<Item = impl Into<Vec<u8>>>) {
         self.set(field, all.into_iter().map(|bytes| Value::Bytes(Cow::Owned(bytes.into()))));
     }
 
-    /// The messages in a repeated field.
+    /// Parses the messages in a repeated field.
     pub fn messages(&self, field: u32) -> impl Iterator<Item = Result<Message<'_>, Malformed>> {
         self.values(field).map(move |value| Message::parse(value.bytes().ok_or(Malformed::Field(field))?))
     }
 
-    /// The path in a field that must be there.
+    /// Returns the path in a required field.
     ///
     /// # Errors
-    /// When the field is missing, comes twice, or is no text.
+    /// Fails if the field is missing, duplicated, not a string, or contains a NUL byte.
     pub fn path(&self, field: u32) -> Result<&Path, Malformed> {
         let text = self.bytes(field)?;
         if text.contains(&0) { Err(Malformed::Field(field)) } else { Ok(Path::new(OsStr::from_bytes(text))) }
@@ -121,27 +121,27 @@ impl<'a> Message<'a> {
         self.values(field).next().is_some()
     }
 
-    /// The message in a field that must be there.
+    /// Parses the message in a required field.
     pub fn message(&self, field: u32) -> Result<Message<'_>, Malformed> {
         Message::parse(self.bytes(field)?)
     }
 
-    /// The bytes of a field that must be there.
+    /// Returns the bytes of a required field.
     pub fn bytes(&self, field: u32) -> Result<&[u8], Malformed> {
         self.only(field)?.and_then(Value::bytes).ok_or(Malformed::Field(field))
     }
 
-    /// A number of 32 bits. A missing field is zero, as it is for CRIU.
+    /// Returns a 32-bit integer field. A missing field reads as zero, as it does in CRIU.
     pub fn number(&self, field: u32) -> Result<u32, Malformed> {
         u32::try_from(self.long(field)?).map_err(|_| Malformed::Field(field))
     }
 
-    /// A number of 64 bits. A missing field is zero, as it is for CRIU.
+    /// Returns a 64-bit integer field. A missing field reads as zero, as it does in CRIU.
     pub fn long(&self, field: u32) -> Result<u64, Malformed> {
         self.only(field)?.map_or(Some(0), Value::number).ok_or(Malformed::Field(field))
     }
 
-    /// The numbers of 32 bits in a repeated field.
+    /// Returns the 32-bit integers in a repeated field.
     pub fn numbers(&self, field: u32) -> Result<Vec<u32>, Malformed> {
         let numbers = self.values(field).map(|value| u32::try_from(value.number()?).ok());
         numbers.collect::<Option<_>>().ok_or(Malformed::Field(field))
@@ -179,7 +179,7 @@ fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     let value = match wire {
         WireType::Varint => Value::Number(number),
         WireType::LengthDelimited => Value::Bytes(rest.split_off(..usize::try_from(number).ok()?)?.into()),
-        // No message that the guard reads has such fields.
+        // No message that image validation reads uses these wire types.
         WireType::SixtyFourBit | WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => {
             return None;
         }
@@ -197,11 +197,11 @@ mod tests {
     fn what_two_readers_could_understand_differently_is_refused() {
         let read = |bytes| Message::parse(bytes).unwrap();
         assert_eq!(read(b"\x08\x07").number(1), Ok(7));
-        assert!(read(b"\x08\x07\x08\x00").number(1).is_err(), "twice");
-        assert!(read(b"\x0a\x00\x0a\x00").message(1).is_err(), "in two parts");
-        assert!(read(b"\x08\x87\x80\x80\x80\x10").number(1).is_err(), "33 bits");
-        assert!(read(b"\x0a\x01\x07").numbers(1).is_err(), "packed");
-        assert!(read(b"\x0a\x03/\0a").path(1).is_err(), "ends early for C");
+        assert!(read(b"\x08\x07\x08\x00").number(1).is_err(), "duplicate field");
+        assert!(read(b"\x0a\x00\x0a\x00").message(1).is_err(), "message split across two fields");
+        assert!(read(b"\x08\x87\x80\x80\x80\x10").number(1).is_err(), "integer exceeds 32 bits");
+        assert!(read(b"\x0a\x01\x07").numbers(1).is_err(), "packed repeated field");
+        assert!(read(b"\x0a\x03/\0a").path(1).is_err(), "NUL byte in path");
     }
 
     proptest! {

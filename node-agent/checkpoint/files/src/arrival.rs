@@ -1,4 +1,4 @@
-//! One round at the target: performs its records, each of which is checked first.
+//! Validates and applies the records of one file transfer round on the target.
 
 use crate::error::{ApplyError, disorder, failed};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,33 +15,33 @@ use crate::record::{BLOCK_BYTES, Block, End, Entry, Hole, Kind, Record, Remove, 
 use crate::root::{Root, parent};
 use crate::tree::Tree;
 
-/// `st_blocks` counts these (stat(2)).
+/// The unit of `st_blocks` (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// A round under way. Whatever it does it notes in `tree` as well.
+/// Applies one round's records to the file system, and mirrors every change in `tree`.
 pub(super) struct Arrival<'a> {
     root: &'a Root,
     tree: &'a mut Tree,
-    /// The directory used last: most entries are beside the one before.
+    /// The most recently used directory, cached because consecutive entries are usually siblings.
     parent: Option<(Vec<u8>, OwnedFd)>,
     open: Option<OpenFile>,
-    /// Times are set at the end: each child changes them.
+    /// Directories whose times are set at the end of the round, because changing a child updates them.
     directories: BTreeMap<Vec<u8>, Entry>,
-    /// What all files may occupy.
+    /// Limit on the total disk usage of all files.
     most_bytes: u64,
     summary: Summary,
 }
 
-/// A file whose content is still coming.
+/// A file whose content is still being received.
 struct OpenFile {
     fd: OwnedFd,
     entry: Entry,
     blocks: Blocks,
-    /// Where the last piece ended.
+    /// End offset of the last data block or hole received.
     end: u64,
-    /// Blocks below this number have been mentioned: what they held before doesn't count any more.
+    /// Blocks below this index were touched in this round, so their old checksums have been discarded.
     mentioned: u64,
-    /// What was written to it in this round.
+    /// Bytes written to the file in this round.
     written_bytes: u64,
 }
 
@@ -55,10 +55,11 @@ impl<'a> Arrival<'a> {
         self.summary
     }
 
-    /// Performs one record; the last says what the tree must be by now.
+    /// Applies one record. Returns the round's final record, which holds the expected digest of the tree,
+    /// once it arrives.
     pub(super) fn record(&mut self, record: Record<'_>) -> Result<Option<End>, ApplyError> {
         match record {
-            Record::Start(_) => return disorder("a second beginning"),
+            Record::Start(_) => return disorder("duplicate start record"),
             Record::Remove(remove) => self.remove(&remove)?,
             Record::Entry(entry) => self.entry(entry)?,
             Record::Block(block) => self.block(&block)?,
@@ -75,7 +76,7 @@ impl<'a> Arrival<'a> {
         self.close_file()?;
         let (_, name) = checked(&remove.path)?;
         let Some((kind, _)) = self.tree.remove(&remove.path) else {
-            return disorder("a name that isn't there is removed");
+            return disorder("removal of a path that does not exist");
         };
         let directory = kind == Kind::Directory;
         let flags = if directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
@@ -98,9 +99,9 @@ impl<'a> Arrival<'a> {
         checked(&entry.path)?;
         let there = self.tree.node(&entry.path).map(|(_, node)| node.may_become(&entry));
         match (there, entry.kind()) {
-            (Some(false), _) => disorder("a name means something else, and was not removed"),
-            (_, Kind::Unknown) => disorder("an entry of unknown kind"),
-            (Some(true), Kind::HardLink) => disorder("a link is made where something is"),
+            (Some(false), _) => disorder("entry conflicts with an existing one that was not removed"),
+            (_, Kind::Unknown) => disorder("unknown entry type"),
+            (Some(true), Kind::HardLink) => disorder("hard link path already exists"),
             (Some(true), Kind::File) => self.reopen(entry),
             (Some(true), _) => self.describe(entry),
             (None, _) if !self.tree.has_room(&entry.path) => Err(ApplyError::TooMany),
@@ -121,7 +122,8 @@ impl<'a> Arrival<'a> {
         self.describe(entry)
     }
 
-    /// Gives its description to what has no content. A directory gets its times at the end.
+    /// Applies the metadata of an entry that has no content. Directory times are deferred to the end of the
+    /// round.
     fn describe(&mut self, entry: Entry) -> Result<(), ApplyError> {
         let (parent, name) = self.place(&entry.path)?;
         describe(parent, name, &entry)?;
@@ -138,15 +140,15 @@ impl<'a> Arrival<'a> {
     fn link(&mut self, entry: &Entry) -> Result<(), ApplyError> {
         let (_, other) = checked(&entry.target)?;
         let Some((id, node)) = self.tree.node(&entry.target) else {
-            return disorder("a link to a name that isn't there");
+            return disorder("hard link target does not exist");
         };
         if node.kind == Kind::Directory {
-            return disorder("a link to a directory");
+            return disorder("hard link to a directory");
         }
         let directory = self.root.directory(&path_of(parent(&entry.target)));
-        let directory = directory.map_err(|cause| failed("enter", parent(&entry.target), cause))?;
+        let directory = directory.map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
         let (parent, name) = self.place(&entry.path)?;
-        // Without AT_SYMLINK_FOLLOW: another name of a symlink, not of what it points to.
+        // Without AT_SYMLINK_FOLLOW, this links to a symlink itself and not to its target.
         linkat(&directory, other, parent, name, AtFlags::empty())
             .map_err(|cause| failed("link", &entry.path, cause))?;
         self.tree.name(&entry.path, id);
@@ -155,7 +157,7 @@ impl<'a> Arrival<'a> {
 
     fn create(&mut self, entry: Entry) -> Result<(), ApplyError> {
         let Some(blocks) = Blocks::of_length(entry.block_bytes) else {
-            return disorder("a file in blocks of a length that can't be");
+            return disorder("invalid block size");
         };
         let (parent, name) = self.place(&entry.path)?;
         let fd = create(parent, name, &entry)?;
@@ -167,7 +169,7 @@ impl<'a> Arrival<'a> {
         let fd = reopen(parent, name, &entry)?;
         let blocks = self.tree.take_blocks(&entry.path).unwrap_or_default();
         if blocks.length() != entry.block_bytes {
-            return disorder("a file's blocks have another length than before");
+            return disorder("block size of an existing file changed");
         }
         self.open(fd, entry, blocks)
     }
@@ -180,13 +182,13 @@ impl<'a> Arrival<'a> {
     }
 
     fn block(&mut self, block: &Block<'_>) -> Result<(), ApplyError> {
-        let Some(file) = &mut self.open else { return disorder("content without a file") };
+        let Some(file) = &mut self.open else { return disorder("file data without a preceding file entry") };
         if block.data.len() > BLOCK_BYTES {
-            return disorder("content in too large a piece");
+            return disorder("data block exceeds the maximum size");
         }
         file.advance(block.offset, block.data.len() as u64)?;
         file.written_bytes += block.data.len() as u64;
-        // What is overwritten counts twice, until the file is measured.
+        // Overwritten bytes count twice until the file is closed and its disk usage is measured.
         if self.tree.stored_bytes().saturating_add(file.written_bytes) > self.most_bytes {
             return Err(ApplyError::TooMuch { most_bytes: self.most_bytes });
         }
@@ -196,23 +198,24 @@ impl<'a> Arrival<'a> {
     }
 
     fn hole(&mut self, hole: Hole) -> Result<(), ApplyError> {
-        let Some(file) = &mut self.open else { return disorder("content without a file") };
+        let Some(file) = &mut self.open else { return disorder("file data without a preceding file entry") };
         file.advance(hole.offset, hole.length)?;
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        // Whole blocks, also at the file's end: the kernel keeps a page of which only a part is to go.
+        // Punch whole blocks, even at the end of the file: the kernel keeps a page that is only partly
+        // punched.
         let end = file.blocks.range(file.mentioned - 1).end;
         let length = if file.end == file.entry.size { end - hole.offset } else { hole.length };
         fallocate(&file.fd, flags, hole.offset, length)
-            .map_err(|cause| failed("make a hole in", &file.entry.path, cause))
+            .map_err(|cause| failed("punch a hole in", &file.entry.path, cause))
     }
 
-    /// The content of the open file, if there is one, has come.
+    /// Finishes the file being received, if any: applies its metadata and records its disk usage.
     fn close_file(&mut self) -> Result<(), ApplyError> {
         let Some(OpenFile { fd, entry, blocks, .. }) = self.open.take() else { return Ok(()) };
         let (parent, name) = self.place(&entry.path)?;
         describe(parent, name, &entry)?;
         set_times(parent, name, &entry)?;
-        let stat = fstat(&fd).map_err(|cause| failed("measure", &entry.path, cause))?;
+        let stat = fstat(&fd).map_err(|cause| failed("stat", &entry.path, cause))?;
         let id = self.tree.put(&entry, blocks);
         self.tree.measure(id, u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES);
         Ok(())
@@ -221,7 +224,7 @@ impl<'a> Arrival<'a> {
     fn finish(&mut self) -> Result<(), ApplyError> {
         self.close_file()?;
         if self.tree.node(b"").is_none() {
-            return disorder("it has no root");
+            return disorder("missing root directory");
         }
         for (path, entry) in std::mem::take(&mut self.directories) {
             let (parent, name) = self.place(&path)?;
@@ -230,7 +233,7 @@ impl<'a> Arrival<'a> {
         Ok(())
     }
 
-    /// The directory that a name is in, and its last component.
+    /// Returns the open parent directory of `path`, and the last path component.
     fn place<'p>(&mut self, path: &'p [u8]) -> Result<(&OwnedFd, &'p OsStr), ApplyError> {
         let name = if path.is_empty() { OsStr::new(".") } else { checked(path)?.1 };
         Ok((self.parent(path)?, name))
@@ -240,7 +243,7 @@ impl<'a> Arrival<'a> {
         let directory = parent(path);
         if self.parent.as_ref().is_none_or(|(path, _)| path != directory) {
             let opened = self.root.directory(&path_of(directory));
-            let opened = opened.map_err(|cause| failed("enter", directory, cause))?;
+            let opened = opened.map_err(|cause| failed("open directory", directory, cause))?;
             self.parent = Some((directory.to_vec(), opened));
         }
         Ok(self.parent.as_ref().map_or(self.root.fd(), |(_, fd)| fd))
@@ -248,12 +251,13 @@ impl<'a> Arrival<'a> {
 }
 
 impl OpenFile {
-    /// Goes on to the next piece. What is known of the blocks that it is the first to mention is forgotten.
+    /// Validates and advances to the next data block or hole. Discards the old checksums of blocks that it
+    /// touches for the first time in this round.
     fn advance(&mut self, offset: u64, length: u64) -> Result<(), ApplyError> {
         let end = offset.checked_add(length).filter(|end| *end <= self.entry.size);
-        let Some(end) = end else { return disorder("content beyond its file's end") };
+        let Some(end) = end else { return disorder("file data beyond the end of the file") };
         if offset < self.end || length == 0 {
-            return disorder("content out of order");
+            return disorder("file data out of order");
         }
         let mentioned = self.blocks.number(end - 1) + 1;
         self.blocks.clear(self.mentioned.max(self.blocks.number(offset))..mentioned);
@@ -280,17 +284,17 @@ impl OpenFile {
     }
 }
 
-/// What must hold for an entry of any kind.
+/// Validates the fields common to all entry types.
 fn check(entry: &Entry) -> Result<(), ApplyError> {
     let mut names = BTreeSet::new();
     if !entry.attributes.iter().all(|attribute| names.insert(&attribute.name)) {
-        return disorder("an attribute twice");
+        return disorder("duplicate extended attribute");
     }
     if entry.mtime_nanoseconds >= 1_000_000_000 || entry.mode > 0o7777 {
-        return disorder("a mode or time that can't be");
+        return disorder("invalid mode or modification time");
     }
     if entry.uid == u32::MAX || entry.gid == u32::MAX {
-        return disorder("an owner that can't be");
+        return disorder("invalid UID or GID");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Extended attributes of an entry of a directory, which is never followed if it is a symlink.
+//! Reads and writes the extended attributes of directory entries, without following symlinks.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,8 +11,9 @@ use rustix::io::Errno;
 use crate::frame;
 use crate::record::Attribute;
 
-/// Attributes that mean nothing on another machine: what an overlay notes about its layers
-/// (Documentation/filesystems/overlayfs.rst), labels, which belong to the machine's policy, and what XFS and btrfs add.
+/// Node-local attributes, which are meaningless on another node: overlayfs layer bookkeeping
+/// (Documentation/filesystems/overlayfs.rst), security labels from the node's policy, and XFS and btrfs
+/// internals.
 const LOCAL: [&[u8]; 13] = [
     b"trusted.overlay.origin",
     b"trusted.overlay.impure",
@@ -29,14 +30,15 @@ const LOCAL: [&[u8]; 13] = [
     b"btrfs.compression",
 ];
 
-/// The longest list of names, and the longest value (xattr(7)).
+/// Maximum size of an attribute value, and of the list of attribute names (xattr(7)).
 const LONGEST: usize = 1 << 16;
 
-/// How long they may be together: a record holds them, and all else that describes an entry.
+/// Maximum total size of an entry's attributes. They must fit in one record with the rest of the entry's
+/// metadata.
 const MOST: usize = frame::LONGEST / 2;
 
-/// Reads all but the local ones, sorted by name; nothing if they are too long to be sent. On a tmpfs they can have hundreds
-/// of megabytes.
+/// Reads an entry's attributes except the node-local ones, sorted by name. Returns `None` if they are too
+/// large to send; on tmpfs they can reach hundreds of megabytes.
 pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attribute>>, Errno> {
     let entry = path(directory, name);
     let (mut found, mut bytes) = (Vec::new(), 0);
@@ -55,7 +57,7 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
     Ok(Some(found))
 }
 
-/// Makes the attributes equal to `wanted`; local ones stay as they are.
+/// Replaces an entry's attributes with `wanted`. Node-local attributes are left unchanged.
 pub(super) fn write(directory: &OwnedFd, name: &OsStr, wanted: &[Attribute]) -> Result<(), Errno> {
     let entry = path(directory, name);
     for name in names(&entry)? {
@@ -84,7 +86,8 @@ fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
-/// There are no calls that take a directory and a name, only ones that take a path.
+/// Builds a `/proc/self/fd` path to the entry, because the xattr syscalls have no variants that take a
+/// directory descriptor.
 fn path(directory: &OwnedFd, name: &OsStr) -> PathBuf {
     Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name)
 }

@@ -1,9 +1,9 @@
-//! What a file holds, in checksums: one per block, kept by both sides.
+//! Per-block checksums of file content, maintained by both source and target.
 //!
-//! A block's checksum is the sum of those of its *pieces*, the stretches of it that aren't holes; a block that is all
-//! hole has none. So both the source, which reads pieces, and the target, which is sent them, can keep it, and a hole
-//! is told from zeros that were written. Checksums are XXH3 with 64 bits: two contents of a block of a file are taken
-//! for one with a chance of 2^-64, which no accident meets.
+//! A block's checksum is the sum of the checksums of its *pieces* (its non-hole extents); a block that is
+//! entirely a hole has none. Both the source, which reads pieces, and the target, which receives them, can
+//! therefore compute it, and a hole is distinct from written zeros. Checksums are 64-bit XXH3, so an
+//! accidental collision has a negligible probability of 2^-64.
 
 use std::ops::Range;
 
@@ -11,46 +11,46 @@ use twox_hash::XxHash3_64;
 
 use crate::record::BLOCK_BYTES;
 
-/// The shortest block: one changed page of a database must not cost much more than itself.
+/// Minimum block size. Small enough that one changed database page causes little extra traffic.
 const SHORTEST: u64 = 16 << 10;
 
-/// About how many blocks a file has: larger files have longer ones.
+/// Approximate number of blocks per file. Larger files get larger blocks.
 const BLOCKS: u64 = 16 << 10;
 
-/// The checksums of a file's content: 16 bytes of memory for each block that isn't all hole, so at most a thousandth
-/// of the content.
+/// The block checksums of one file. Takes 16 bytes of memory per non-hole block, at most 0.1% of the content
+/// size.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Blocks {
-    /// How long a block is; a power of two that divides [`BLOCK_BYTES`].
+    /// The block size, a power of two that divides [`BLOCK_BYTES`].
     bytes: u32,
-    /// Block numbers, ascending, with their checksums.
+    /// Pairs of block index and checksum, sorted by index.
     sums: Vec<(u64, u64)>,
 }
 
 impl Blocks {
-    /// No content yet, of a file that will have about this size. It keeps its block length when it grows.
+    /// Creates an empty set with a block size suited to a file of `size` bytes. The block size stays fixed
+    /// when the file grows.
     pub(super) fn of_size(size: u64) -> Self {
         let bytes = (size / BLOCKS).clamp(SHORTEST, BLOCK_BYTES as u64).next_power_of_two();
         Self { bytes: u32::try_from(bytes).unwrap_or(u32::MAX), sums: Vec::new() }
     }
 
-    /// No content yet, in blocks of this length, if it is one that a file may have.
+    /// Creates an empty set with the given block size. Returns `None` if the size is invalid.
     pub(super) fn of_length(bytes: u32) -> Option<Self> {
         let valid = bytes.is_power_of_two() && (SHORTEST..=BLOCK_BYTES as u64).contains(&u64::from(bytes));
         valid.then(|| Self { bytes, sums: Vec::new() })
     }
 
-    /// How long a block is.
     pub(super) fn length(&self) -> u32 {
         self.bytes
     }
 
-    /// The number of the block in which an offset lies.
+    /// Returns the index of the block that contains `offset`.
     pub(super) fn number(&self, offset: u64) -> u64 {
         offset / u64::from(self.bytes)
     }
 
-    /// Where a block lies.
+    /// Returns the byte range of a block.
     pub(super) fn range(&self, number: u64) -> Range<u64> {
         let begin = number.saturating_mul(u64::from(self.bytes));
         begin..begin.saturating_add(u64::from(self.bytes))
@@ -72,14 +72,15 @@ impl Blocks {
         }
     }
 
-    /// Adds a piece to its block.
+    /// Adds the checksum of a data extent to the block that contains it.
     pub(super) fn add(&mut self, offset: u64, piece: &[u8]) {
         let number = self.number(offset);
         let sum = self.get(number).unwrap_or(0).wrapping_add(checksum(offset, piece));
         self.set(number, Some(sum));
     }
 
-    /// Forgets what the blocks of these numbers hold; says from where to where they held something.
+    /// Removes the checksums of the given blocks. Returns the byte range spanning the removed checksums, if
+    /// there were any.
     pub(super) fn clear(&mut self, numbers: Range<u64>) -> Option<Range<u64>> {
         let begin = self.sums.partition_point(|(number, _)| *number < numbers.start);
         let end = self.sums.partition_point(|(number, _)| *number < numbers.end);
@@ -88,13 +89,13 @@ impl Blocks {
         Some(self.range(first).start..self.range(last).end)
     }
 
-    /// Forgets what lies beyond a file's end.
+    /// Removes the checksums of blocks beyond the file size `size`.
     pub(super) fn truncate(&mut self, size: u64) {
         let end = size.div_ceil(u64::from(self.bytes.max(1)));
         self.clear(end..u64::MAX);
     }
 
-    /// Numbers and checksums as bytes, for a digest.
+    /// Serializes the block indices and checksums as input for a digest.
     pub(super) fn bytes(&self) -> Vec<u8> {
         self.sums
             .iter()
@@ -108,7 +109,7 @@ impl Blocks {
     }
 }
 
-/// The checksum of a piece that begins at an offset of its file.
+/// Returns the checksum of a data extent, seeded with its offset in the file.
 pub(super) fn checksum(offset: u64, piece: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(offset, piece)
 }

@@ -1,4 +1,5 @@
-//! Reads a whole tree for `verify: contents`. Nothing that the rounds remember is used, and no file time is trusted.
+//! Checksums a whole directory tree for `verify: contents`, without relying on file times or on state from
+//! the transfer rounds.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,7 +14,8 @@ use crate::root::{Root, joined, names};
 use crate::scan::size;
 use checkpoint_process::checksums::Checksums;
 
-/// The checksums of a tree that nobody writes to. Owners are left out: a checkpoint may be restored with other ids.
+/// Computes the checksums of a tree that isn't being modified. Ownership is omitted, because a checkpoint may
+/// be restored with different UIDs and GIDs.
 pub(super) fn of_tree(root: &Root, prefix: &str) -> io::Result<Checksums> {
     let (mut sums, mut pending) = (Checksums::default(), vec![Vec::new()]);
     while let Some(parent) = pending.pop() {
@@ -24,7 +26,7 @@ pub(super) fn of_tree(root: &Root, prefix: &str) -> io::Result<Checksums> {
             let path = joined(&parent, name);
             let label = format!("{prefix}/{}", path.escape_ascii());
             let kind = add_entry(&directory, name, &label, &mut sums)
-                .map_err(|cause| io::Error::new(cause.kind(), format!("read {label}: {cause}")))?;
+                .map_err(|cause| io::Error::new(cause.kind(), format!("failed to read {label}: {cause}")))?;
             pending.extend((kind == FileType::Directory).then_some(path));
         }
     }

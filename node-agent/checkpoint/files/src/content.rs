@@ -1,4 +1,5 @@
-//! What of a file's content has changed: reads it all, sends the blocks whose checksums are others.
+//! Sends the changed parts of a file: reads all of it, and emits the blocks whose checksums differ from the
+//! target's.
 
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -10,22 +11,21 @@ use crate::blocks::{Blocks, checksum};
 use crate::frame::FrameError;
 use crate::record::{BLOCK_BYTES, Block, Hole, Record};
 
-/// How much is read at a time. A whole number of blocks, so that no piece of a block is cut in two.
+/// Bytes per read. A multiple of every block size, so that no block spans two reads.
 const WINDOW: u64 = BLOCK_BYTES as u64;
 
-/// How reading ended.
+/// Whether a file was compared completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// All of it has been compared.
     Whole,
-    /// It became shorter, or there was no more time: the rest stays as it was.
+    /// The file shrank or the round ran out of time. The target's copy of the remainder is unchanged.
     Cut {
-        /// How long the rest is.
+        /// Size of the uncompared remainder.
         left_bytes: u64,
     },
 }
 
-/// Content can't be compared.
+/// An error while reading a file's content or sending its changes.
 pub(super) enum ContentError {
     Read(Errno),
     Send(FrameError),
@@ -43,28 +43,29 @@ impl From<FrameError> for ContentError {
     }
 }
 
-/// Takes the records of one file.
+/// Callback that receives the records for one file.
 pub(super) type Emit<'a> = dyn FnMut(&Record<'_>) -> Result<(), FrameError> + 'a;
 
-/// A file that is compared with what the target has of it.
+/// Compares one file with the checksums of the target's copy.
 pub(super) struct Content<'a> {
     pub(super) file: &'a OwnedFd,
     pub(super) size: u64,
-    /// What the target has; what it then has, as far as was sent.
+    /// Checksums of the target's copy, updated as blocks are sent.
     pub(super) blocks: &'a mut Blocks,
-    /// Room for one window.
+    /// Read buffer for one window.
     pub(super) buffer: &'a mut Vec<u8>,
-    /// Asked before each window.
+    /// Called before each window. Returning false stops the comparison.
     pub(super) goes_on: &'a dyn Fn() -> bool,
 }
 
 impl Content<'_> {
-    /// Sends what has changed.
+    /// Emits the file's changed blocks and holes.
     pub(super) fn send(&mut self, emit: &mut Emit<'_>) -> Result<Ending, ContentError> {
         self.blocks.truncate(self.size);
         let ending = self.compare(emit);
         if matches!(ending, Ok(Ending::Cut { .. }) | Err(ContentError::Read(_))) {
-            // The target may have less of the last block now than its checksum is of.
+            // After a truncation, the target's last block may no longer match its checksum, so turn it into a
+            // hole.
             let last = self.size - self.size % u64::from(self.blocks.length());
             self.vacate(last..self.size, emit)?;
         }
@@ -93,7 +94,7 @@ impl Content<'_> {
         Ok(Ending::Whole)
     }
 
-    /// Where data begins, at or after an offset; the end if there is none.
+    /// Returns the offset of the first data at or after `at`, or the file size if there is none.
     fn next_data(&self, at: u64) -> Result<u64, Errno> {
         match seek(self.file, SeekFrom::Data(at)) {
             Ok(begin) => Ok(begin.min(self.size)),
@@ -102,7 +103,7 @@ impl Content<'_> {
         }
     }
 
-    /// A range of whole windows is all hole.
+    /// Emits a hole for the blocks in `range` that hold data on the target, and removes their checksums.
     fn vacate(&mut self, range: Range<u64>, emit: &mut Emit<'_>) -> Result<(), FrameError> {
         let length = u64::from(self.blocks.length());
         let numbers = range.start.div_ceil(length)..range.end.div_ceil(length);
@@ -111,7 +112,8 @@ impl Content<'_> {
         emit(&Record::Hole(hole))
     }
 
-    /// Reads what isn't a hole in a window, of which the first data is known; nothing if the file ends before.
+    /// Reads the data extents of a window into the buffer, starting at offset `data`. Returns `None` if the
+    /// file has shrunk.
     fn read(&mut self, window: Range<u64>, data: u64) -> Result<Option<Vec<Range<u64>>>, Errno> {
         let mut pieces = Vec::new();
         let mut begin = data;
@@ -174,12 +176,13 @@ enum Run {
     Hole,
 }
 
-/// What is to be sent of one window: neighbours in one go.
+/// The data and hole ranges to send for one window, with adjacent ranges merged.
 #[derive(Debug, Default)]
 struct Runs(Vec<(Run, Range<u64>)>);
 
 impl Runs {
-    /// All pieces of a block. Between them are holes, which must be made if there was something.
+    /// Adds the data extents of a changed block. If the target has data in the block (`had`), also adds the
+    /// holes between them.
     fn block(&mut self, block: &Range<u64>, pieces: &[Range<u64>], had: bool) {
         let mut at = block.start;
         for piece in pieces {
@@ -203,8 +206,9 @@ impl Runs {
     }
 }
 
-/// Adds what isn't a hole. What touches the piece before it is part of that: the target gets them in one go, with one checksum.
-/// So it is when the hole between them was filled meanwhile, or is room that was allocated and that our reading cached.
+/// Appends a data extent, merging it with the previous one if they are adjacent, because the target receives
+/// and checksums them as one. Extents can be adjacent if the hole between them was filled concurrently, or
+/// was preallocated space that our own read cached.
 fn add_piece(pieces: &mut Vec<Range<u64>>, piece: Range<u64>) {
     match pieces.last_mut() {
         Some(last) if last.end == piece.start => last.end = piece.end,
@@ -216,7 +220,7 @@ fn clipped(range: &Range<u64>, to: &Range<u64>) -> Range<u64> {
     range.start.max(to.start)..range.end.min(to.end)
 }
 
-/// An offset within a window as an index.
+/// Converts an offset within a window to a buffer index.
 fn index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
 }

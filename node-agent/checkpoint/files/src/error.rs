@@ -10,11 +10,10 @@ use std::io;
 use std::path::PathBuf;
 use thiserror::Error;
 
-/// A tree can't be sent.
+/// An error while sending a directory tree.
 #[derive(Debug, Error)]
 pub enum SendError {
-    /// A file or directory can't be read.
-    #[error("{what} {path}")]
+    #[error("failed to {what} {path}")]
     Read {
         /// What was tried.
         what: &'static str,
@@ -24,110 +23,91 @@ pub enum SendError {
         #[source]
         cause: Errno,
     },
-    /// A path can't be carried.
+    /// A path can't be transferred, for example because it is too long.
     #[error(transparent)]
     Path(#[from] InvalidPath),
-    /// Something is mounted in the tree.
-    #[error("{path} is on another file system")]
+    /// Another file system is mounted inside the tree.
+    #[error("cannot transfer {path}: it is on a different file system")]
     OtherFileSystem {
-        /// Where.
         path: PathBuf,
     },
-    /// A file has too many extended attributes, or too long ones.
-    #[error("{path} has more extended attributes than can be sent")]
+    #[error("extended attributes of {path} exceed the size limit for a transfer")]
     Attributes {
-        /// Which.
         path: PathBuf,
     },
-    /// A container's tmpfs isn't where it was mounted.
+    /// A container's tmpfs is no longer at its mount point.
     #[error("no tmpfs is mounted at {path}")]
     NotMounted {
-        /// Where, as the container sees it.
+        /// The mount point, as seen in the container.
         path: PathBuf,
     },
-    /// Somebody writes to a tree that should hold still.
-    #[error("{path} changed while it was sent")]
+    /// A file changed during a frozen round.
+    #[error("{path} changed while it was being sent")]
     Changed {
-        /// Which file.
         path: PathBuf,
     },
     /// There are too many files, or their paths are too long.
-    #[error("more than {NAMES_MAX} files, or more than {} MiB of paths", PATHS_BYTES_MAX >> 20)]
+    #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
     TooMany,
-    /// It is not known which files are mapped.
-    #[error("find the files that are mapped")]
+    #[error("failed to list memory-mapped files")]
     Mapped(#[source] io::Error),
-    /// The clock can't be read.
-    #[error("read the clock")]
+    #[error("failed to read the clock")]
     Clock(#[source] nix::Error),
-    /// The stream failed.
-    #[error("send the tree")]
+    #[error("failed to send the directory tree")]
     Send(#[from] FrameError),
-    /// An earlier round has failed: nobody knows what the target has.
-    #[error("an earlier round has failed")]
+    /// An earlier round failed, so the target's state is unknown.
+    #[error("file transfer cannot continue because an earlier round failed")]
     Spent,
 }
 
-/// A round could not be taken. What is there is of no use then; remove it.
+/// An error while applying a file transfer round. The partly received tree is unusable and should be removed.
 #[derive(Debug, Error)]
 pub enum ApplyError {
-    /// The stream failed or is damaged.
-    #[error("receive the tree")]
+    /// The stream failed or is corrupt.
+    #[error("failed to receive the directory tree")]
     Receive(#[from] FrameError),
-    /// A record makes no sense.
-    #[error("understand a record")]
+    #[error("failed to decode a file transfer record")]
     Decode(#[from] DecodeError),
-    /// The records make no sense.
-    #[error("the tree is not in order: {reason}")]
+    /// The records violate the protocol.
+    #[error("invalid file transfer stream: {reason}")]
     Disorder {
-        /// In which way.
         reason: &'static str,
     },
-    /// The stream has another format.
-    #[error("the tree has format {found}, this version reads {FORMAT}")]
+    #[error("unsupported file transfer format {found} (this version reads format {FORMAT})")]
     Format {
-        /// What it has.
         found: u32,
     },
-    /// A round is missing or comes again.
-    #[error("round {found} comes, when it is time for round {expected}")]
+    /// A round was skipped or repeated.
+    #[error("file transfer out of sequence: received round {found}, expected round {expected}")]
     Round {
-        /// Which comes.
         found: u32,
-        /// Which should.
         expected: u32,
     },
-    /// What is here isn't what the source has.
-    #[error("the tree that was made differs from the source's")]
+    /// The digests of the source's and the target's tree don't match.
+    #[error("received directory tree differs from the source's")]
     Diverged,
-    /// A path may not be used.
     #[error(transparent)]
     Path(#[from] InvalidPath),
-    /// The tree has an entry that it may not have.
-    #[error("this node refuses {path:?}: it {objection}")]
+    /// An entry violates the [`Allowed`] policy.
+    #[error("rejected transferred file {path:?}: it {objection}")]
     Forbidden {
-        /// The entry.
         path: PathBuf,
-        /// What is wrong with the entry.
         objection: String,
     },
-    /// The directory isn't empty.
-    #[error("{path} is not empty")]
+    #[error("destination directory {path} is not empty")]
     NotEmpty {
         /// The directory.
         path: PathBuf,
     },
     /// There are too many files, or their paths are too long.
-    #[error("more than {NAMES_MAX} files, or more than {} MiB of paths", PATHS_BYTES_MAX >> 20)]
+    #[error("directory tree exceeds the limit of {NAMES_MAX} files or {} MiB of path names", PATHS_BYTES_MAX >> 20)]
     TooMany,
-    /// There is too much in them.
-    #[error("files of more than {most_bytes} bytes")]
+    #[error("received files exceed the limit of {most_bytes} bytes")]
     TooMuch {
-        /// So much may be in them.
         most_bytes: u64,
     },
-    /// Something can't be made.
-    #[error("{what} {path}")]
+    /// A file system operation failed on the target.
+    #[error("failed to {what} {path}")]
     Make {
         /// What was tried.
         what: &'static str,
@@ -137,8 +117,7 @@ pub enum ApplyError {
         #[source]
         cause: Errno,
     },
-    /// An earlier round has failed.
-    #[error("an earlier round has failed")]
+    #[error("file transfer cannot continue because an earlier round failed")]
     Spent,
 }
 

@@ -1,5 +1,6 @@
-//! Frames: `length: u32, crc32: u32, payload`, little-endian. The last has length 0 and carries a SHA-256 over the
-//! eight header bytes of all frames before it.
+//! Framing of the file transfer stream. A frame is `length: u32, crc32: u32, payload`, little-endian. The
+//! final frame has length 0 and is followed by a SHA-256 digest of the 8-byte headers of all preceding
+//! frames.
 
 use std::io::{self, Read, Write};
 
@@ -8,42 +9,39 @@ use thiserror::Error;
 
 use crate::record::Record;
 
-/// The longest payload. Blocks of content are far shorter; an entry with many extended attributes may need it.
+/// Maximum payload size. Data blocks are much smaller, but an entry with many extended attributes may need
+/// this much.
 pub(super) const LONGEST: usize = 4 << 20;
 
 const HEADER_BYTES: usize = 8;
 const DIGEST_BYTES: usize = 32;
 
-/// A stream of frames is broken.
+/// An error while reading or writing the frames of a file transfer stream.
 #[derive(Debug, Error)]
 pub enum FrameError {
-    /// Nothing more can be read or written.
-    #[error("the stream failed")]
+    #[error("stream I/O failed")]
     Stream(#[from] io::Error),
-    /// It ended before its last frame.
-    #[error("the stream ended early, after {bytes} bytes")]
+    /// The stream ended before its final frame.
+    #[error("stream truncated after {bytes} bytes")]
     Truncated {
-        /// How far it came.
         bytes: u64,
     },
-    /// A frame is too long to be one.
-    #[error("a frame of {bytes} bytes, the longest may have {LONGEST}")]
+    #[error("frame of {bytes} bytes exceeds the limit of {LONGEST} bytes")]
     TooLong {
-        /// Its length.
         bytes: usize,
     },
-    /// A frame was damaged.
-    #[error("a frame's checksum does not match, after {bytes} bytes")]
+    /// A frame is corrupt.
+    #[error("frame checksum mismatch at stream offset {bytes}")]
     Checksum {
-        /// Where it begins.
+        /// Offset of the frame's payload in the stream.
         bytes: u64,
     },
-    /// Frames are missing, repeated or out of order.
-    #[error("the stream's digest does not match")]
+    /// Frames are missing, duplicated or out of order.
+    #[error("stream digest mismatch: frames are missing, duplicated or out of order")]
     Digest,
 }
 
-/// Writes frames.
+/// Writes checksummed frames to a file transfer stream.
 pub(super) struct FrameWriter<W> {
     out: W,
     digest: Context,
@@ -55,7 +53,7 @@ impl<W: Write> FrameWriter<W> {
         Self { out, digest: Context::new(&SHA256), bytes: 0 }
     }
 
-    /// Writes one frame, whose payload is in two parts.
+    /// Writes one frame whose payload is `head` followed by `data`.
     pub(super) fn write(&mut self, head: &[u8], data: &[u8]) -> Result<(), FrameError> {
         let bytes = head.len() + data.len();
         let length = u32::try_from(bytes).ok().filter(|_| (1..=LONGEST).contains(&bytes));
@@ -69,13 +67,13 @@ impl<W: Write> FrameWriter<W> {
         self.put(data)
     }
 
-    /// Writes one record.
+    /// Encodes a record and writes it as one frame.
     pub(super) fn record(&mut self, record: &Record<'_>) -> Result<(), FrameError> {
         let (head, data) = record.encode();
         self.write(&head, data)
     }
 
-    /// Ends the stream and returns its length.
+    /// Writes the final frame and digest, and returns the stream's total length.
     pub(super) fn finish(mut self) -> Result<u64, FrameError> {
         self.put(&header(0, 0))?;
         let digest = self.digest.clone().finish();
@@ -91,7 +89,7 @@ impl<W: Write> FrameWriter<W> {
     }
 }
 
-/// Reads frames.
+/// Reads and verifies the frames of a file transfer stream.
 pub(super) struct FrameReader<R> {
     source: R,
     digest: Context,
@@ -104,7 +102,7 @@ impl<R: Read> FrameReader<R> {
         Self { source, digest: Context::new(&SHA256), bytes: 0, payload: Vec::new() }
     }
 
-    /// The next payload; nothing after the last, when the digest has been found right.
+    /// Returns the next payload, or `None` at the end of the stream once the digest is verified.
     pub(super) fn next(&mut self) -> Result<Option<&[u8]>, FrameError> {
         let mut header = [0; HEADER_BYTES];
         self.fill(&mut header)?;
@@ -129,7 +127,7 @@ impl<R: Read> FrameReader<R> {
         Ok(Some(&self.payload))
     }
 
-    /// How much has been read.
+    /// Returns the number of bytes read so far.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -197,7 +195,7 @@ mod tests {
             let mut stream = stream(&[payload.clone(), payload]);
             let at = at.index(stream.len());
             stream[at] ^= 1_u8 << bit;
-            // All but the last frame's checksum field, which means nothing.
+            // The final frame's checksum field is unused, so a flip there goes undetected.
             let unused = stream.len() - 36..stream.len() - 32;
             prop_assert!(unused.contains(&at) || read_all(&stream).is_err());
         }

@@ -1,4 +1,5 @@
-//! Streams that a correct sender never makes. Nothing outside the directory may be touched, and nothing may panic.
+//! Tests with malicious file transfer streams. The target must not panic or touch anything outside its
+//! directory.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -10,7 +11,7 @@ use crate::frame::FrameWriter;
 use crate::record::{Attribute, Block, End, Entry, FORMAT, Hole, Kind, Record, Remove, Start};
 use crate::{Allowed, ApplyError, Purpose, Target};
 
-/// The length of blocks in a file.
+/// The block size of test files.
 const BLOCK: u32 = 16 << 10;
 
 fn entry(kind: Kind, path: &str) -> Entry {
@@ -33,13 +34,13 @@ fn start() -> Record<'static> {
     Record::Start(Start { format: FORMAT, round: 0 })
 }
 
-/// A stream that begins well and goes on with `entries`.
+/// Builds a stream with a valid start record and root directory, followed by `entries`.
 fn after_root(entries: Vec<Entry>) -> Vec<u8> {
     let root = Record::Entry(entry(Kind::Directory, ""));
     stream([start(), root].into_iter().chain(entries.into_iter().map(Record::Entry)).collect())
 }
 
-/// Unpacks beside a directory that must stay as it is.
+/// Applies a stream that must fail, asserts that a sibling directory is untouched, and returns the error.
 fn refused(stream: &[u8]) -> ApplyError {
     let home = TempDir::new().unwrap();
     let (inside, outside) = (home.path().join("inside"), home.path().join("outside"));
@@ -70,15 +71,15 @@ fn paths_that_lead_out_are_refused() {
 #[test]
 fn nothing_goes_through_a_symlink() {
     let out = || link_to(Kind::Symlink, "out", "../outside");
-    check_entries(vec![out(), entry(Kind::File, "out/new")], "enter out");
-    check_entries(vec![out(), entry(Kind::File, "out")], "means something else");
-    check_entries(vec![out(), entry(Kind::Directory, "out")], "means something else");
+    check_entries(vec![out(), entry(Kind::File, "out/new")], "open directory out");
+    check_entries(vec![out(), entry(Kind::File, "out")], "conflicts with");
+    check_entries(vec![out(), entry(Kind::Directory, "out")], "conflicts with");
     let file = || link_to(Kind::Symlink, "file", "../outside/file");
-    check_entries(vec![file(), entry(Kind::File, "file")], "means something else");
-    check_entries(vec![out(), link_to(Kind::HardLink, "mine", "out/file")], "a name that isn't there");
-    // A symlink within the tree is no way either: it could be made to point elsewhere later.
+    check_entries(vec![file(), entry(Kind::File, "file")], "conflicts with");
+    check_entries(vec![out(), link_to(Kind::HardLink, "mine", "out/file")], "target does not exist");
+    // Symlinks within the tree aren't followed either, because they could be retargeted later.
     let within = vec![entry(Kind::Directory, "dir"), link_to(Kind::Symlink, "way", "dir")];
-    check_entries([within, vec![entry(Kind::File, "way/file")]].concat(), "enter way");
+    check_entries([within, vec![entry(Kind::File, "way/file")]].concat(), "open directory way");
 }
 
 #[test]
@@ -112,7 +113,7 @@ fn only_what_a_container_can_make_is_made() {
         let mut target = Target::open(home.path())
             .unwrap()
             .only(Allowed { purpose, owners: vec![0..100, 70_000..70_001] });
-        // The stream has no end, so it always fails.
+        // The stream has no end record, so it always fails.
         let error = target.apply(after_root(vec![entry.clone()]).as_slice()).unwrap_err();
         assert_eq!(matches!(error, ApplyError::Forbidden { .. }), !is_made, "{entry:?}: {error}");
         assert_eq!(home.path().join("x").symlink_metadata().is_ok(), is_made, "{entry:?}");
@@ -122,10 +123,10 @@ fn only_what_a_container_can_make_is_made() {
 #[test]
 fn hard_links_stay_inside() {
     check_entries(vec![link_to(Kind::HardLink, "mine", "../outside/file")], "path");
-    check_entries(vec![link_to(Kind::HardLink, "mine", "nothing")], "a name that isn't there");
+    check_entries(vec![link_to(Kind::HardLink, "mine", "nothing")], "target does not exist");
     check_entries(vec![link_to(Kind::HardLink, "mine", "")], "path");
     let directory = entry(Kind::Directory, "dir");
-    check_entries(vec![directory, link_to(Kind::HardLink, "mine", "dir")], "a link to a directory");
+    check_entries(vec![directory, link_to(Kind::HardLink, "mine", "dir")], "link to a directory");
 }
 
 #[test]
@@ -133,26 +134,26 @@ fn a_link_to_a_symlink_is_not_followed() {
     let home = TempDir::new().unwrap();
     let entries = vec![link_to(Kind::Symlink, "out", "/etc/passwd"), link_to(Kind::HardLink, "mine", "out")];
     let error = Target::open(home.path()).unwrap().apply(after_root(entries).as_slice()).unwrap_err();
-    assert!(error.to_string().contains("no end"), "{error}");
+    assert!(error.to_string().contains("missing end record"), "{error}");
     assert!(fs::symlink_metadata(home.path().join("mine")).unwrap().is_symlink());
 }
 
 #[test]
 fn entries_out_of_order_are_refused() {
-    check_entries(vec![entry(Kind::File, "missing/file")], "enter missing");
-    check_entries(vec![entry(Kind::File, "a"), entry(Kind::Fifo, "a")], "means something else");
-    check_entries(vec![entry(Kind::File, "a"), link_to(Kind::HardLink, "a", "a")], "means something else");
+    check_entries(vec![entry(Kind::File, "missing/file")], "open directory missing");
+    check_entries(vec![entry(Kind::File, "a"), entry(Kind::Fifo, "a")], "conflicts with");
+    check_entries(vec![entry(Kind::File, "a"), link_to(Kind::HardLink, "a", "a")], "conflicts with");
     let (text, other) = (link_to(Kind::Symlink, "a", "b"), link_to(Kind::Symlink, "a", "c"));
-    check_entries(vec![text, other], "means something else");
-    check_entries(vec![entry(Kind::Unknown, "what")], "unknown kind");
+    check_entries(vec![text, other], "conflicts with");
+    check_entries(vec![entry(Kind::Unknown, "what")], "unknown entry type");
     check_entries(vec![entry(Kind::File, "")], "root is not a directory");
-    check_entries(vec![Entry { uid: u32::MAX, ..entry(Kind::File, "a") }], "owner");
+    check_entries(vec![Entry { uid: u32::MAX, ..entry(Kind::File, "a") }], "invalid UID");
     check_entries(vec![Entry { mode: 0o100_644, ..entry(Kind::File, "a") }], "mode");
-    check_entries(vec![Entry { block_bytes: 4, ..entry(Kind::File, "a") }], "length that can't be");
+    check_entries(vec![Entry { block_bytes: 4, ..entry(Kind::File, "a") }], "invalid block size");
     let other_blocks = Entry { block_bytes: 2 * BLOCK, ..entry(Kind::File, "a") };
-    check_entries(vec![entry(Kind::File, "a"), other_blocks], "another length");
+    check_entries(vec![entry(Kind::File, "a"), other_blocks], "block size of an existing file");
     let twice = Attribute { name: b"user.a".to_vec(), value: vec![] };
-    check_entries(vec![Entry { attributes: vec![twice.clone(), twice], ..entry(Kind::File, "a") }], "twice");
+    check_entries(vec![Entry { attributes: vec![twice.clone(), twice], ..entry(Kind::File, "a") }], "duplicate");
 }
 
 #[track_caller]
@@ -170,24 +171,24 @@ fn records_out_of_order_are_refused() {
     let remove = |path: &str| Record::Remove(Remove { path: path.into() });
     let end = || Record::End(End { digest: vec![0; 32] });
     check_records(vec![], "empty");
-    check_records(vec![root()], "does not begin");
+    check_records(vec![root()], "missing start record");
     check_records(vec![Record::Start(Start { format: 99, round: 0 })], "format 99");
-    check_records(vec![Record::Start(Start { format: FORMAT, round: 1 })], "round 1 comes");
-    check_records(vec![start(), root()], "no end");
-    check_records(vec![start(), end()], "no root");
+    check_records(vec![Record::Start(Start { format: FORMAT, round: 1 })], "received round 1");
+    check_records(vec![start(), root()], "missing end record");
+    check_records(vec![start(), end()], "missing root");
     check_records(vec![start(), root(), end()], "differs");
-    check_records(vec![start(), root(), end(), root()], "after its end");
-    check_records(vec![start(), root(), start()], "second beginning");
-    check_records(vec![start(), root(), block(0, 1)], "without a file");
-    check_records(vec![start(), root(), hole(0, 1)], "without a file");
-    check_records(vec![start(), root(), file(), remove("file"), block(0, 1)], "without a file");
+    check_records(vec![start(), root(), end(), root()], "after the end record");
+    check_records(vec![start(), root(), start()], "duplicate start");
+    check_records(vec![start(), root(), block(0, 1)], "without a preceding file");
+    check_records(vec![start(), root(), hole(0, 1)], "without a preceding file");
+    check_records(vec![start(), root(), file(), remove("file"), block(0, 1)], "without a preceding file");
     check_records(vec![start(), root(), file(), block(8, 3)], "beyond");
     check_records(vec![start(), root(), file(), block(u64::MAX, 3)], "beyond");
     check_records(vec![start(), root(), file(), hole(8, u64::MAX)], "beyond");
     check_records(vec![start(), root(), file(), block(4, 2), block(5, 1)], "out of order");
     check_records(vec![start(), root(), file(), hole(4, 2), block(5, 1)], "out of order");
     check_records(vec![start(), root(), file(), block(4, 0)], "out of order");
-    check_records(vec![start(), root(), remove("file")], "isn't there");
+    check_records(vec![start(), root(), remove("file")], "does not exist");
     check_records(vec![start(), root(), remove("")], "empty component");
     check_records(vec![start(), root(), remove("../outside/file")], "component");
 }

@@ -1,9 +1,9 @@
-//! A directory tree that goes from one node to another in rounds, while it changes.
+//! Incremental transfer of a live directory tree between nodes, in pre-copy rounds.
 //!
-//! Everything that moves with a container goes this way: the upper directory of its overlay, the content of its
-//! `/dev/shm`, and CRIU's images. Kept are ownership, modes, times, extended attributes (so an overlay's opaque
-//! directories), hard links, holes, symlinks, device nodes (so an overlay's whiteouts, character device 0:0), FIFOs
-//! and sockets. Left out is what an overlay notes about *this* machine's layers.
+//! Used for all files that migrate with a container: its overlayfs upper directory, its `/dev/shm`, and the
+//! CRIU images. The transfer preserves ownership, modes, times, extended attributes (and thus opaque overlay
+//! directories), hard links, holes, symlinks, device nodes (and thus overlay whiteouts, character device
+//! 0:0), FIFOs and sockets. It omits overlayfs attributes that refer to the local node's layers.
 //!
 //! ```text
 //! Source: scan -> plan -> round --frames of records--> Target: arrival -> make
@@ -11,9 +11,9 @@
 //!           +---- tree -----+  (what the target has)  tree -------+   equal digests after each round
 //! ```
 //!
-//! A round's stream is a sequence of [frames](frame), each with its length and checksum; each frame holds one
-//! [record]. At the end stands a digest over all lengths and checksums, so that a missing, repeated or reordered
-//! frame is noticed too. That guards against accidents; against attackers there is mutual TLS below.
+//! A round's stream is a sequence of [frames](frame), each with a length, a checksum and one [record]. The
+//! stream ends with a digest of all lengths and checksums, which detects missing, duplicated or reordered
+//! frames. The checksums protect against corruption; the underlying mutual TLS protects against attackers.
 
 mod allowed;
 mod arrival;
@@ -45,35 +45,36 @@ pub use record::{DecodeError, InvalidPath};
 pub use source::{Source, State};
 pub use target::{Target, sync};
 
-/// What went in a round.
+/// Statistics of one file transfer round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Files, directories and everything else that was made or described.
+    /// Number of files, directories and other entries that were created or updated.
     pub entries: u64,
-    /// Content of files, without holes.
+    /// Bytes of file content, excluding holes.
     pub data_bytes: u64,
-    /// Length of the stream.
+    /// Total length of the encoded stream.
     pub stream_bytes: u64,
-    /// What was left to the next round, because it changed.
+    /// Number of entries deferred to the next round because they changed during this one.
     pub skipped: u64,
 }
 
-/// How much content was read to find what of it changed, and how long that took without sending.
+/// The cost of reading file content to detect changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reading {
-    /// Content, holes included.
+    /// Bytes of content examined, including holes.
     pub bytes: u64,
-    /// Reading and comparing it.
+    /// Time spent reading and comparing, excluding time spent sending.
     pub took: Duration,
 }
 
-/// What a round would send.
+/// An estimate of what the next file transfer round would send.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pending {
-    /// Names to make, describe or remove.
+    /// Number of entries to create, update or remove.
     pub entries: u64,
-    /// Content that would be read to find what of it changed.
+    /// Bytes of content that would be read to detect changes.
     pub read_bytes: u64,
-    /// Content that would probably be sent: of a file that was sent again before as much as then, else all of it.
+    /// Estimated bytes of content to send: for a file that was resent before, the same amount as then;
+    /// otherwise the whole file.
     pub send_bytes: u64,
 }

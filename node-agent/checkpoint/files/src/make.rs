@@ -1,4 +1,4 @@
-//! Makes entries of a directory at the target, and gives them what describes them.
+//! Creates directory entries on the target and sets their metadata.
 
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -14,13 +14,13 @@ use crate::attributes;
 use crate::error::{ApplyError, failed};
 use crate::record::{Entry, Kind};
 
-/// Makes a file, for its content.
+/// Creates an empty regular file and opens it for writing.
 pub(super) fn create(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<OwnedFd, ApplyError> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     openat(parent, name, flags, Mode::RUSR | Mode::WUSR).map_err(|cause| failed("create", &entry.path, cause))
 }
 
-/// Opens a file that has been made, for what has changed.
+/// Opens an existing regular file to write changed blocks.
 pub(super) fn reopen(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<OwnedFd, ApplyError> {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let open = || {
@@ -39,7 +39,7 @@ pub(super) fn reopen(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<Ow
     open().map_err(|cause| failed("open", &entry.path, cause))
 }
 
-/// Makes what has no content.
+/// Creates an entry that has no content: a directory, symlink, device node, FIFO or socket.
 pub(super) fn make(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), ApplyError> {
     let mode = Mode::from_bits_truncate(entry.mode);
     let node = |kind, device| mknodat(parent, name, kind, mode, device);
@@ -53,28 +53,30 @@ pub(super) fn make(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), 
         Kind::Socket => node(FileType::Socket, 0),
         Kind::File | Kind::HardLink | Kind::Unknown => Err(Errno::INVAL),
     };
-    made.map_err(|cause| failed("make", &entry.path, cause))
+    made.map_err(|cause| failed("create", &entry.path, cause))
 }
 
-/// Sets owner, mode and attributes. Owner first: changing it clears set-uid bits and file capabilities.
+/// Sets an entry's owner, mode and extended attributes. The owner comes first, because `chown` clears setuid
+/// bits and file capabilities.
 pub(super) fn describe(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), ApplyError> {
     let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
     chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)
         .map_err(|cause| failed("set the owner of", &entry.path, cause))?;
     if entry.kind() != Kind::Symlink {
-        // Not a symlink: it has been made as something else, and nobody else can reach it yet.
+        // chmod follows symlinks, but we created this entry as a non-symlink and nobody else can access it
+        // yet.
         chmodat(parent, name, Mode::from_bits_truncate(entry.mode), AtFlags::empty())
             .map_err(|cause| failed("set the mode of", &entry.path, cause))?;
     }
     attributes::write(parent, name, &entry.attributes)
-        .map_err(|cause| failed("set the attributes of", &entry.path, cause))
+        .map_err(|cause| failed("set the extended attributes of", &entry.path, cause))
 }
 
-/// Sets the time of the last change of content.
+/// Sets an entry's mtime, leaving its atime unchanged.
 pub(super) fn set_times(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), ApplyError> {
     let modified = Timespec { tv_sec: entry.mtime_seconds, tv_nsec: i64::from(entry.mtime_nanoseconds) };
     let accessed = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
     let times = Timestamps { last_access: accessed, last_modification: modified };
     utimensat(parent, name, &times, AtFlags::SYMLINK_NOFOLLOW)
-        .map_err(|cause| failed("set the time of", &entry.path, cause))
+        .map_err(|cause| failed("set the modification time of", &entry.path, cause))
 }

@@ -1,12 +1,14 @@
-//! Files that processes have mapped shared: they can be written without the file's times telling.
+//! Finds files that are mapped with `MAP_SHARED`, which can change without their timestamps changing.
 //!
-//! A write through a shared mapping updates the times only where it faults: `file_update_time` is called by the file
-//! system's `page_mkwrite`, once for each page until the page has been written back, thirty seconds later. On a tmpfs
-//! even that is missing, because a read maps the page writable at once. (Tried on Linux 6.18: on ext4 and on an
-//! overlay the first write to each page changes the times, a second doesn't; on tmpfs none does.)
+//! A write through a shared mapping updates the timestamps only if it faults: the file system's
+//! `page_mkwrite` calls `file_update_time` once per page, and not again until the page is written back, 30
+//! seconds later. On tmpfs not even that happens, because a read already maps the page writable. (Tested on
+//! Linux 6.18: on ext4 and overlayfs only the first write to each page changes the timestamps; on tmpfs none
+//! does.)
 //!
-//! So a file that is mapped while a round looks at it counts as changed in that round and in the next. One that was
-//! mapped afterwards has new page tables, whose first write faults and shows. Files of a tmpfs always count as changed.
+//! A file that is mapped during a round therefore counts as changed in that round and the next. A file that
+//! is mapped later has fresh page tables, so its first write faults and updates the timestamps. Files on
+//! tmpfs always count as changed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,16 +17,18 @@ use std::io::{self, BufRead, BufReader};
 use rustix::fs::{FsWord, Stat, makedev, stat, statfs};
 use rustix::io::Errno;
 
-/// The type of the kernel's own file system for the rings of io_setup(2). A ring looks like a deleted file that has another name.
+/// Magic number of the kernel's internal file system for io_setup(2) rings. A ring looks like a deleted file
+/// that still has another link.
 const AIO_RINGS: FsWord = 0xa10a_10a1;
 
-/// Files mapped shared by some processes, as far as they may be in a tree.
+/// The files of a tree that may be mapped with `MAP_SHARED` by a set of processes. May include false
+/// positives.
 #[derive(Debug, Default)]
 pub(super) struct Mapped {
     inodes: BTreeSet<u64>,
-    /// Of those on other devices, the last component of the path, which is the same wherever they are mounted.
+    /// Base names of the mapped files on other devices. A base name is independent of the mount point.
     names: BTreeSet<Vec<u8>>,
-    /// It may be any.
+    /// Whether a mapped file couldn't be identified, so that every file must count as mapped.
     any: bool,
 }
 
@@ -35,20 +39,22 @@ struct MappedFile {
     identity: Identity,
 }
 
-/// How a file is known that is mapped through another file system than the tree's, as a container's are through its
-/// overlay. That shows a device of its own, and what it has copied up under the number of the lower file.
+/// How to identify a file that is mapped through a different file system than the tree's, such as a
+/// container's overlay. An overlay reports its own device, and the lower file's inode number for a copied-up
+/// file.
 #[derive(Debug, PartialEq, Eq)]
 enum Identity {
-    /// By the last component of its path.
+    /// The file's base name.
     Name(Vec<u8>),
-    /// It has no name left.
+    /// The file is deleted and has no remaining links.
     Gone,
-    /// The name it was opened by is gone, but it has another.
+    /// The path that the file was opened by is deleted, but another link exists.
     Renamed,
 }
 
 impl Mapped {
-    /// What these processes map now of a tree on `device`. One that has ended maps nothing.
+    /// Finds the files that the processes `tasks` currently map from a tree on `device`. Processes that have
+    /// exited are ignored.
     pub(super) fn by(tasks: &[i32], device: u64) -> io::Result<Self> {
         let mut mapped = Self::default();
         for task in tasks {
@@ -88,8 +94,8 @@ impl Mapped {
     }
 }
 
-/// Understands one line of `/proc/PID/maps` (proc_pid_maps(5)), if it is of a file that is mapped shared. Those that
-/// can't be written count, too: they may have been writable a moment ago.
+/// Parses a line of `/proc/PID/maps` (proc_pid_maps(5)) if it is a shared file mapping. Read-only mappings
+/// count too, because they may have been writable a moment ago.
 fn mapped(line: &[u8], task: i32) -> Option<MappedFile> {
     let mut fields = line.splitn(6, |byte| *byte == b' ');
     let (range, flags) = (text(fields.next()?)?, fields.next()?);
@@ -109,7 +115,8 @@ fn mapped(line: &[u8], task: i32) -> Option<MappedFile> {
     Some(MappedFile { device, inode: inode.parse().ok()?, identity })
 }
 
-/// Of a file whose name was removed: whether it has another (proc_pid_map_files(5)). If that can't be told it may.
+/// Checks whether a deleted mapped file has another link (proc_pid_map_files(5)). Assumes that it does if the
+/// check fails.
 fn nameless(range: &str, task: i32) -> Identity {
     let range: Vec<_> = range.split('-').map(|address| address.trim_start_matches('0')).collect();
     let path = format!("/proc/{task}/map_files/{}", range.join("-"));
@@ -124,7 +131,7 @@ fn text(field: &[u8]) -> Option<&str> {
     std::str::from_utf8(field).ok()
 }
 
-/// The kernel writes a newline as `\012`, and nothing else so.
+/// Unescapes a name from `/proc/PID/maps`. The kernel escapes only newlines, as `\012`.
 fn unescaped(name: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(name.len());
     let mut rest = name;

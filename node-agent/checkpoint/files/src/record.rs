@@ -1,13 +1,13 @@
-//! Records: what one frame holds.
+//! The records of the file transfer stream, one per frame.
 //!
 //! ```text
 //! Start, { Remove | Entry, (Block | Hole)* }*, End
 //! ```
 //!
-//! One stream is one round: it says how the tree that the target has becomes the tree that the source has. An entry
-//! makes what isn't there (an empty file, for its content), or gives what is there another description. A directory's
-//! entry comes before those of its children. Blocks and holes belong to the file whose entry came last, in ascending
-//! order; what they don't mention stays as it is.
+//! One stream is one round, and describes how to turn the target's tree into the source's. An `Entry` creates
+//! a missing path (regular files start empty) or updates the metadata of an existing one. A directory's entry
+//! precedes those of its children. `Block` and `Hole` records apply to the preceding file entry, in ascending
+//! order; ranges that they don't cover are unchanged.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -16,18 +16,18 @@ use std::path::{Path, PathBuf};
 use prost::{Enumeration, Message};
 use thiserror::Error;
 
-/// The format this version writes and reads.
+/// Version of the file transfer stream format.
 pub(super) const FORMAT: u32 = 2;
 
-/// Content goes in blocks of at most this size.
+/// Maximum size of a data block.
 pub(super) const BLOCK_BYTES: usize = 256 << 10;
 
-/// The longest path (`PATH_MAX` without its end mark), and the longest component (`NAME_MAX`).
+/// Maximum path length (`PATH_MAX` without the trailing NUL).
 const LONGEST_PATH: usize = 4095;
 const LONGEST_NAME: usize = 255;
 
-/// One frame's content: a byte that says which, then the message; for a block the offset and the bare data, which is
-/// by far the most there is to send and is therefore never copied.
+/// The payload of one frame: a tag byte, then a protobuf message. A `Block` instead has an offset and raw
+/// data, so that the bulk of the stream is never copied.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Record<'a> {
     Start(Start),
@@ -38,7 +38,7 @@ pub(super) enum Record<'a> {
     End(End),
 }
 
-/// A piece of a file's content.
+/// A range of file data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Block<'a> {
     pub(super) offset: u64,
@@ -53,7 +53,7 @@ const HOLE: u8 = 5;
 const END: u8 = 6;
 
 impl<'a> Record<'a> {
-    /// What comes before the data, and the data.
+    /// Encodes the record as a header and a borrowed data slice. Only a `Block` has data.
     pub(super) fn encode(&self) -> (Vec<u8>, &'a [u8]) {
         match self {
             Self::Start(start) => (tagged(START, start), &[]),
@@ -91,35 +91,33 @@ fn tagged(tag: u8, message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-/// A record that makes no sense.
+/// An error from decoding a file transfer record.
 #[derive(Debug, Error)]
 pub enum DecodeError {
-    /// It is of no known kind, or too short.
-    #[error("no record begins like this")]
+    #[error("unknown record type or truncated record")]
     Kind,
-    /// Its message is damaged.
-    #[error("its message can't be decoded")]
+    #[error("invalid protobuf message in record")]
     Message(#[from] prost::DecodeError),
 }
 
-/// The first record.
+/// The first record of a round.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Start {
     #[prost(uint32, tag = "1")]
     pub(super) format: u32,
-    /// Counted from 0; a target takes no round twice and leaves none out.
+    /// The round number, starting at 0. The target rejects repeated or skipped rounds.
     #[prost(uint32, tag = "2")]
     pub(super) round: u32,
 }
 
-/// A name that is gone, or now means something else. A directory must be empty by then.
+/// Removes a path that was deleted or replaced on the source. A directory must already be empty.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Remove {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) path: Vec<u8>,
 }
 
-/// A piece of a file that has become a hole.
+/// A range of a file that has become a hole.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Hole {
     #[prost(uint64, tag = "1")]
@@ -128,14 +126,14 @@ pub(super) struct Hole {
     pub(super) length: u64,
 }
 
-/// The last record: what the tree must be by now.
+/// The last record of a round, with the expected digest of the resulting tree.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct End {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) digest: Vec<u8>,
 }
 
-/// What an entry is.
+/// The file type of an [`Entry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub(super) enum Kind {
@@ -143,7 +141,7 @@ pub(super) enum Kind {
     Directory = 1,
     File = 2,
     Symlink = 3,
-    /// Another name of a file that came before.
+    /// A hard link to a file that was sent earlier.
     HardLink = 4,
     CharacterDevice = 5,
     BlockDevice = 6,
@@ -151,15 +149,15 @@ pub(super) enum Kind {
     Socket = 8,
 }
 
-/// One name in the tree.
+/// The metadata of one path in the tree.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Entry {
     /// Relative to the root; empty for the root itself.
     #[prost(bytes = "vec", tag = "1")]
     pub(super) path: Vec<u8>,
-    #[prost(enumeration = "Kind", tag = "2")]
+    #[prost(enumeration = "EntryKind", tag = "2")]
     pub(super) kind: i32,
-    /// Permission bits, with set-uid, set-gid and sticky.
+    /// Permission bits, including setuid, setgid and sticky.
     #[prost(uint32, tag = "3")]
     pub(super) mode: u32,
     #[prost(uint32, tag = "4")]
@@ -170,10 +168,10 @@ pub(super) struct Entry {
     pub(super) mtime_seconds: i64,
     #[prost(uint32, tag = "7")]
     pub(super) mtime_nanoseconds: u32,
-    /// Of a file, holes included.
+    /// Size of a regular file, including holes.
     #[prost(uint64, tag = "8")]
     pub(super) size: u64,
-    /// Of a symlink: its text. Of a hard link: the path of the other name.
+    /// The target of a symlink, or the existing path that a hard link refers to.
     #[prost(bytes = "vec", tag = "9")]
     pub(super) target: Vec<u8>,
     #[prost(uint32, tag = "10")]
@@ -182,7 +180,7 @@ pub(super) struct Entry {
     pub(super) minor: u32,
     #[prost(message, repeated, tag = "12")]
     pub(super) attributes: Vec<Attribute>,
-    /// Of a file: how long the blocks are that both sides keep checksums of.
+    /// Block size for the checksums of a regular file.
     #[prost(uint32, tag = "13")]
     pub(super) block_bytes: u32,
 }
@@ -196,17 +194,15 @@ pub(super) struct Attribute {
     pub(super) value: Vec<u8>,
 }
 
-/// A path that may not be used.
+/// A path that isn't allowed in a file transfer, for example because it could escape the tree.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the path {path:?} {reason}")]
+#[error("path {path:?} {reason}")]
 pub struct InvalidPath {
-    /// The path.
     pub path: PathBuf,
-    /// What is wrong with it.
     pub reason: &'static str,
 }
 
-/// Takes a path apart into its directory and its name, if it is one that stays where it belongs.
+/// Validates that a relative path stays inside the tree, and splits it into parent directory and base name.
 pub(super) fn checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath> {
     let refuse = |reason| Err(InvalidPath { path: PathBuf::from(OsStr::from_bytes(path)), reason });
     if path.len() > LONGEST_PATH {
@@ -215,9 +211,9 @@ pub(super) fn checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath> {
     for name in path.split(|byte| *byte == b'/') {
         match name {
             b"" => return refuse("is absolute or has an empty component"),
-            b"." | b".." => return refuse("has a component . or .."),
+            b"." | b".." => return refuse("has a \".\" or \"..\" component"),
             name if name.len() > LONGEST_NAME => return refuse("has a component that is too long"),
-            name if name.contains(&0) => return refuse("has a NUL byte"),
+            name if name.contains(&0) => return refuse("contains a NUL byte"),
             _ => {}
         }
     }

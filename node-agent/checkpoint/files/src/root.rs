@@ -1,4 +1,4 @@
-//! The directory in which a tree is read or made, and its entries.
+//! Confined access to the root directory of a transferred tree, and to the entries beneath it.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::os::fd::OwnedFd;
@@ -13,24 +13,24 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 
-/// Beneath the directory and through no symlink.
+/// `openat2` flags that stay beneath the directory and follow no symlinks.
 const INSIDE: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
-/// The same, where a path begins with a slash.
+/// `openat2` flags for absolute paths, which treat the directory as `/` and follow no symlinks.
 const WITHIN: ResolveFlags =
     ResolveFlags::IN_ROOT.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
 /// `TMPFS_MAGIC` (statfs(2)).
 const TMPFS: u64 = 0x0102_1994;
 
-/// An open directory, beneath which everything stays.
+/// The open root directory of a tree. Path lookups can't escape it.
 #[derive(Debug)]
 pub(super) struct Root {
     fd: OwnedFd,
     /// The file system's device number.
     pub(super) device: u64,
-    /// Whether it is a tmpfs.
+    /// Whether the tree is on a tmpfs.
     pub(super) tmpfs: bool,
 }
 
@@ -39,9 +39,9 @@ impl Root {
         Self::of(open(path, directory(), Mode::empty())?)
     }
 
-    /// Opens the tmpfs that is mounted at `path` of a container, if there is one. `container` is the container's root, which
-    /// its processes can change at any time, as they can put links below it. So no link is followed, and what is found must
-    /// be a mount's own root.
+    /// Opens the tmpfs mounted at `path` in a container, if there is one. The container's processes can
+    /// change their root (`container`) or plant symlinks at any time, so no symlink is followed and the
+    /// result must be the root of a mount.
     pub(super) fn mounted(container: &Path, path: &Path) -> Result<Option<Self>, Errno> {
         let namespace = container.with_file_name("ns/mnt");
         let container = open(container, directory(), Mode::empty())?;
@@ -49,7 +49,7 @@ impl Root {
         let is_mount = statx(&fd, "", AtFlags::EMPTY_PATH, StatxFlags::empty())?
             .stx_attributes
             .contains(StatxAttributes::MOUNT_ROOT);
-        // Without the copy, a scan refuses the tree if it meets another mount.
+        // If the mount can't be cloned, a scan rejects the tree when it finds a submount.
         let fd = uncovered(&fd, &namespace).unwrap_or(fd);
         Ok(Some(Self::of(fd)?).filter(|root| is_mount && root.tmpfs))
     }
@@ -68,15 +68,15 @@ impl Root {
         fstat(&self.fd)
     }
 
-    /// Opens a directory of the tree; the root itself for an empty path.
+    /// Opens a directory in the tree. An empty path opens the root.
     pub(super) fn directory(&self, path: &Path) -> Result<OwnedFd, Errno> {
         let here = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         openat2(&self.fd, here, directory(), Mode::empty(), INSIDE)
     }
 }
 
-/// Opens a copy of a mount without the mounts below it, such as secrets in `/run`. The copy shows their mount points, which
-/// the target needs. Only a thread in the mount's own namespace may copy it (open_tree(2)).
+/// Opens a non-recursive clone of a mount, which omits submounts such as secrets in `/run` and exposes the
+/// mount points that the target needs. Only a thread in the mount's namespace may clone it (open_tree(2)).
 fn uncovered(mount: &OwnedFd, namespace: &Path) -> Option<OwnedFd> {
     let namespace = std::fs::File::open(namespace).ok()?;
     let copy = || {
@@ -92,7 +92,7 @@ fn directory() -> OFlags {
     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC
 }
 
-/// The names in a directory. There may be more than fit into memory.
+/// Lists the names in a directory lazily, because there may be more than fit in memory.
 pub(super) fn names(
     directory: &OwnedFd,
 ) -> Result<impl Iterator<Item = Result<CString, Errno>> + use<>, Errno> {
@@ -100,13 +100,13 @@ pub(super) fn names(
     Ok(names.filter(|name| !matches!(name.as_deref().map(CStr::to_bytes), Ok(b"." | b".."))))
 }
 
-/// The path of an entry of a directory.
+/// Joins a directory path and an entry name.
 pub(super) fn joined(directory: &[u8], name: &OsStr) -> Vec<u8> {
     let slash: &[u8] = if directory.is_empty() { b"" } else { b"/" };
     [directory, slash, name.as_bytes()].concat()
 }
 
-/// The path of the directory that an entry is in.
+/// Returns the parent directory of `path`, which is empty for top-level entries.
 pub(super) fn parent(path: &[u8]) -> &[u8] {
     path.iter().rposition(|byte| *byte == b'/').map_or(b"", |slash| &path[..slash])
 }

@@ -1,4 +1,4 @@
-//! One round of a source: sends what a scan has found, name by name.
+//! Sends one file transfer round from the source, entry by entry, according to the scan's plan.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -22,41 +22,40 @@ use crate::scan::{Stamp, changed, kind_of, read, size, unsigned};
 use crate::tree::{NodeId, Tree};
 use crate::{Reading, Summary, attributes};
 
-/// A round under way. Whatever it sends it notes in `tree` as well.
+/// Sends one round, and mirrors everything it sends in `tree`.
 pub(super) struct Round<'a, W> {
     pub(super) root: &'a Root,
     pub(super) tree: &'a mut Tree,
     pub(super) stamps: &'a mut HashMap<NodeId, Stamp>,
     pub(super) number: u32,
-    /// Whether the tree may change: what can't be read then is left to the next round.
+    /// Whether the tree may still change. If so, unreadable entries are deferred to the next round.
     pub(super) live: bool,
-    /// What changed later may change again without its times telling.
+    /// Files with a ctime at or after this time may change again without their timestamps changing.
     pub(super) settled_before: (i64, u64),
     pub(super) mapped: &'a Mapped,
-    /// A name that stays of each file that has several, by inode number.
+    /// For each hard-linked inode, a path on the target that further links can refer to.
     pub(super) leaders: HashMap<u64, (NodeId, Vec<u8>)>,
     pub(super) out: FrameWriter<W>,
-    /// The directory used last: most names are beside the one before.
+    /// The most recently used directory, cached because consecutive entries are usually siblings.
     pub(super) parent: Option<(Vec<u8>, OwnedFd)>,
     pub(super) buffer: Vec<u8>,
     pub(super) summary: Summary,
-    /// What has been read, and for how long.
     pub(super) reading: &'a mut Reading,
-    /// Whether there is time for more.
+    /// Returns false when the round has run out of time.
     pub(super) goes_on: &'a dyn Fn() -> bool,
 }
 
-/// Where a name is, and what it means now.
+/// A path on the source with its current metadata.
 struct Found<'a> {
     path: &'a [u8],
     stat: Stat,
-    /// Open, if it is a regular file.
+    /// The open file, for regular files.
     file: Option<OwnedFd>,
     entry: Entry,
 }
 
 impl<W: Write> Round<'_, W> {
-    /// Takes a name away.
+    /// Sends a record that removes `path` from the target.
     pub(super) fn remove(&mut self, path: Vec<u8>) -> Result<(), SendError> {
         if let Some((_, Some(gone))) = self.tree.remove(&path) {
             self.stamps.remove(&gone);
@@ -64,7 +63,8 @@ impl<W: Write> Round<'_, W> {
         Ok(self.out.record(&Record::Remove(Remove { path }))?)
     }
 
-    /// Sends what is behind a name, if there is time. For the root there is: nothing is below anything else.
+    /// Sends the entry at `path`, unless the round has run out of time. The root is always sent, because all
+    /// other entries depend on it.
     pub(super) fn send(&mut self, path: &[u8]) -> Result<(), SendError> {
         if !(self.goes_on)() && !path.is_empty() {
             self.summary.skipped += 1;
@@ -95,7 +95,7 @@ impl<W: Write> Round<'_, W> {
                 return self.describe(found, id);
             }
             if node.kind == Kind::Directory {
-                // Its children would have to go first: the next scan finds them.
+                // The directory's children must be removed first. The next scan finds them.
                 return Err(changed());
             }
             self.leaders.retain(|_, (leader, _)| *leader != id);
@@ -104,7 +104,7 @@ impl<W: Write> Round<'_, W> {
         self.make(found)
     }
 
-    /// Another name of the same file has been sent already.
+    /// Whether another hard link to the same file was already sent in this round.
     fn is_done(&self, path: &[u8]) -> bool {
         let node = self.tree.node(path).filter(|(_, node)| node.kind != Kind::Directory);
         let stamp = node.and_then(|(id, _)| self.stamps.get(&id));
@@ -119,11 +119,11 @@ impl<W: Write> Round<'_, W> {
         let name = if path.is_empty() { OsStr::new(".") } else { checked(path)?.1 };
         let failed = |what| move |cause| read(what, path, cause);
         let directory = enter(self.root, &mut self.parent, path)?;
-        let mut stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("look at"))?;
+        let mut stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
         let mut file = None;
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let opened = opened(directory, name).map_err(failed("open"))?;
-            stat = fstat(&opened).map_err(failed("look at"))?;
+            stat = fstat(&opened).map_err(failed("stat"))?;
             file = Some(opened);
         }
         let mut entry = described(path, &stat);
@@ -131,11 +131,12 @@ impl<W: Write> Round<'_, W> {
             let text = readlinkat(directory, name, Vec::new()).map_err(failed("read symlink"))?;
             entry.target = text.into_bytes();
         }
-        let attributes = attributes::read(directory, name).map_err(failed("read the attributes of"))?;
+        let attributes = attributes::read(directory, name).map_err(failed("read the extended attributes of"))?;
         entry.attributes = attributes.ok_or_else(|| SendError::Attributes { path: path_of(path) })?;
         if file.is_none() {
-            // A symlink can't have the attributes of a file that has taken its name meanwhile.
-            let now = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("look at"))?;
+            // The path may have been replaced since the stat. A symlink must not get the replacement's
+            // attributes.
+            let now = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
             if now.st_ino != stat.st_ino {
                 return Err(SendError::Changed { path: path_of(path) });
             }
@@ -143,7 +144,7 @@ impl<W: Write> Round<'_, W> {
         Ok(Found { path, stat, file, entry })
     }
 
-    /// Sends a name that the target doesn't have.
+    /// Sends an entry that doesn't exist on the target yet.
     fn make(&mut self, mut found: Found<'_>) -> Result<(), SendError> {
         if !self.tree.has_room(found.path) {
             return Err(SendError::TooMany);
@@ -169,17 +170,18 @@ impl<W: Write> Round<'_, W> {
         Ok(())
     }
 
-    /// Sends what has changed of something that the target has.
+    /// Sends the changes to an entry that already exists on the target.
     fn describe(&mut self, mut found: Found<'_>, id: NodeId) -> Result<(), SendError> {
         let blocks = self.tree.blocks(id).cloned().unwrap_or_default();
         found.entry.block_bytes = blocks.length();
-        // A directory's time has changed at the target, whether or not it has here.
+        // Changing children has updated the directory's mtime on the target, so always resend it.
         let always = found.entry.kind() == Kind::Directory || !self.tree.is_described(id, &found.entry);
         self.sent(found, blocks, always)?;
         Ok(())
     }
 
-    /// Sends an entry with its content, and notes what the target then has.
+    /// Sends an entry and its changed content, and records the target's new state. Unless `always`, the entry
+    /// record is sent only if content changed.
     fn sent(&mut self, found: Found<'_>, mut blocks: Blocks, always: bool) -> Result<NodeId, SendError> {
         let before = self.summary.data_bytes;
         let was_there = self.tree.node(found.path).is_some();
@@ -213,7 +215,8 @@ impl<W: Write> Round<'_, W> {
         Ok(self.out.record(&Record::Entry(entry.clone()))?)
     }
 
-    /// Sends a file's content; its entry before the first of it, if that hasn't gone yet.
+    /// Sends a file's changed content, preceded by its entry record unless that was already sent
+    /// (`announced`).
     fn content(
         &mut self,
         found: &Found<'_>,
@@ -245,10 +248,10 @@ impl<W: Write> Round<'_, W> {
         ending
     }
 
-    /// In a frozen round nothing may have changed meanwhile.
+    /// In a frozen round, fails if the file changed while it was being sent.
     fn check_still(&self, found: &Found<'_>) -> Result<(), SendError> {
         let Some(file) = found.file.as_ref().filter(|_| !self.live) else { return Ok(()) };
-        let stat = fstat(file).map_err(|cause| read("look at", found.path, cause))?;
+        let stat = fstat(file).map_err(|cause| read("stat", found.path, cause))?;
         if Stamp::of(&found.stat, true, 0).fits(&stat) {
             return Ok(());
         }
@@ -256,7 +259,7 @@ impl<W: Write> Round<'_, W> {
     }
 }
 
-/// Opens the directory that a name is in.
+/// Opens the parent directory of `path`, using `last` as a cache.
 fn enter<'d>(
     root: &Root,
     last: &'d mut Option<(Vec<u8>, OwnedFd)>,
@@ -274,19 +277,19 @@ fn enter<'d>(
     }
 }
 
-/// Opens a regular file, without leaving a trace. A write that has begun is waited for, where the file system
-/// lets `lseek` take the lock under which it writes (ext4, tmpfs, btrfs): it has taken its time already.
+/// Opens a regular file without updating its atime, and waits for any write in progress, since that write has
+/// already set the timestamps. The wait works where `lseek` takes the inode lock (ext4, tmpfs, btrfs).
 fn opened(directory: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
     let file = openat(directory, name, flags, Mode::empty())?;
     match seek(&file, SeekFrom::Data(0)) {
-        // Nothing but a hole.
+        // ENXIO means that the file has no data.
         Ok(_) | Err(Errno::NXIO) => Ok(file),
         Err(cause) => Err(cause),
     }
 }
 
-/// What a stat says.
+/// Builds an entry record from `stat`.
 fn described(path: &[u8], stat: &Stat) -> Entry {
     let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
     let is_device = matches!(kind, Kind::CharacterDevice | Kind::BlockDevice);

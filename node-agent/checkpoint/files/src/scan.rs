@@ -1,4 +1,4 @@
-//! Looks at a tree without reading files, and finds what the target doesn't have.
+//! Scans a tree's metadata, without reading file content, to plan what the next round must send.
 
 use crate::record::{Kind, checked, path_of};
 use std::collections::{BTreeSet, HashMap};
@@ -15,20 +15,20 @@ use crate::mapped::Mapped;
 use crate::root::{Root, joined, names, parent};
 use crate::tree::{Load, NodeId, Tree};
 
-/// What a node looked like when it was sent.
+/// The `stat` fields of a file when it was last sent, used to detect changes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stamp {
     pub(super) inode: u64,
     changed: (i64, u64),
     modified: (i64, u64),
     size: u64,
-    /// Whether its next change will show in its times.
+    /// Whether the file's next change is guaranteed to update its timestamps.
     pub(super) settled: bool,
-    /// When it was sent.
+    /// The round in which the file was last sent.
     pub(super) round: u32,
-    /// How much content went the last time that not all went.
+    /// Bytes sent in the file's last incremental update. `None` if it has only been sent in full.
     pub(super) again_bytes: Option<u64>,
-    /// How much content wasn't compared.
+    /// Bytes of content that weren't compared because the comparison stopped early.
     pub(super) left_bytes: u64,
 }
 
@@ -39,7 +39,7 @@ impl Stamp {
         Self { inode, changed, modified, size, settled, round, again_bytes: None, left_bytes: 0 }
     }
 
-    /// Whether a node looks as it did.
+    /// Whether `stat` has the same inode, timestamps and size as this stamp.
     pub(super) fn fits(&self, stat: &Stat) -> bool {
         let now = Self::of(stat, true, 0);
         (self.inode, self.changed, self.modified, self.size)
@@ -51,55 +51,55 @@ pub(super) fn size(stat: &Stat) -> u64 {
     u64::try_from(stat.st_size).unwrap_or(0)
 }
 
-/// When its content or description changed last, in seconds and nanoseconds.
+/// Returns the ctime as seconds and nanoseconds.
 pub(super) fn changed(stat: &Stat) -> (i64, u64) {
     (stat.st_ctime, unsigned(stat.st_ctime_nsec))
 }
 
-/// Nanoseconds have another type on each architecture.
+/// Converts `stat` nanoseconds, whose type varies by architecture, to `u64`.
 pub(super) fn unsigned(nanoseconds: impl TryInto<u64>) -> u64 {
     nanoseconds.try_into().unwrap_or(0)
 }
 
-/// What counts as changed beside what looks different.
+/// Which files a scan treats as changed even if their `stat` is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Suspect {
-    /// Nothing: it has held still since the last round.
+    /// No files: the container has been frozen since the last round.
     Nothing,
-    /// What had not settled.
+    /// Files whose timestamps aren't reliable: recently changed, mapped shared, or only partly sent.
     Unsettled,
-    /// All files.
+    /// All regular files, as is necessary on tmpfs.
     Files,
 }
 
-/// What is to be sent.
+/// The changes that a file transfer round must send.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Names to take away; children come after their directories.
+    /// Paths to remove. Children sort after their directories.
     pub(super) remove: BTreeSet<Vec<u8>>,
-    /// Names to make or describe; directories come before their children.
+    /// Paths to create or update. Directories sort before their children.
     pub(super) send: BTreeSet<Vec<u8>>,
-    /// A name that stays of each file that has several, by inode number.
+    /// For each hard-linked inode, a path on the target that further links can refer to.
     pub(super) leaders: HashMap<u64, (NodeId, Vec<u8>)>,
-    /// Content of files to be read.
+    /// Bytes of file content to read.
     pub(super) read_bytes: u64,
-    /// Content that probably changed.
+    /// Estimated bytes of changed content.
     pub(super) send_bytes: u64,
 }
 
-/// One look at a tree.
+/// One metadata scan of a directory tree.
 pub(super) struct Scan<'a> {
     pub(super) root: &'a Root,
     pub(super) tree: &'a mut Tree,
     pub(super) stamps: &'a HashMap<NodeId, Stamp>,
     pub(super) suspect: Suspect,
     pub(super) mapped: &'a Mapped,
-    /// Whether the tree may change meanwhile: then what vanishes is left out.
+    /// Whether the tree may change during the scan. If so, entries that vanish are skipped.
     pub(super) live: bool,
-    /// Which look this is.
+    /// Sequence number of this scan, used to mark the paths that it sees.
     pub(super) when: u32,
     pub(super) plan: Plan,
-    /// What there is: as much as the tree will have, and the plan at the most.
+    /// Count and total length of the paths seen, which bounds the size of both the tree and the plan.
     pub(super) seen: Load,
 }
 
@@ -107,13 +107,13 @@ enum Finding {
     New,
     Same,
     Changed,
-    /// The name means another file than before.
+    /// The path now refers to a different file.
     Replaced,
 }
 
 impl Scan<'_> {
     pub(super) fn run(mut self) -> Result<Plan, SendError> {
-        let stat = self.root.stat().map_err(|cause| read("look at", b"", cause))?;
+        let stat = self.root.stat().map_err(|cause| read("stat", b"", cause))?;
         self.entry(Vec::new(), &stat);
         let mut pending = vec![Vec::new()];
         while let Some(path) = pending.pop() {
@@ -128,7 +128,7 @@ impl Scan<'_> {
         Ok(self.plan)
     }
 
-    /// Looks at the entries of a directory; says which are directories.
+    /// Scans the entries of a directory, and returns its subdirectories.
     fn directory(&mut self, path: &[u8]) -> Result<Vec<Vec<u8>>, SendError> {
         let failed = |cause| read("open directory", path, cause);
         let directory = self.root.directory(Path::new(OsStr::from_bytes(path))).map_err(failed)?;
@@ -158,7 +158,7 @@ impl Scan<'_> {
             }
             Ok(stat) => Ok(Some(stat)),
             Err(Errno::NOENT) if self.live => Ok(None),
-            Err(cause) => Err(read("look at", path, cause)),
+            Err(cause) => Err(read("stat", path, cause)),
         }
     }
 
@@ -210,21 +210,23 @@ impl Scan<'_> {
         self.mapped.contains(stat, path)
     }
 
-    /// Adds to the estimate; `expected` is how much of a file's content may have changed.
+    /// Adds a file to the plan's size estimates. `expected` is the number of bytes that may have changed, or
+    /// `None` for all.
     fn weigh(&mut self, stat: &Stat, expected: Option<u64>) {
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let size = size(stat);
-            // A file that is a hole can be as long as a number.
+            // A sparse file can be huge, so saturate.
             self.plan.read_bytes = self.plan.read_bytes.saturating_add(size);
             self.plan.send_bytes = self.plan.send_bytes.saturating_add(expected.unwrap_or(size).min(size));
         }
     }
 
-    /// At the target a directory's time changes with its names, so it is described after that.
+    /// Plans to resend the parent directories of added and removed paths, because those changes update their
+    /// mtime on the target.
     fn touch_directories(&mut self) {
         let new = self.plan.send.iter().filter(|path| self.tree.node(path).is_none());
         let named = self.plan.remove.iter().chain(new).filter(|path| !path.is_empty());
-        // Many are in the same one.
+        // Deduplicate: many paths share a parent.
         let touched: BTreeSet<&[u8]> = named.map(|path| parent(path)).collect();
         let touched = touched.into_iter().filter(|path| !self.plan.remove.contains(*path));
         let touched: Vec<_> = touched.map(<[u8]>::to_vec).collect();

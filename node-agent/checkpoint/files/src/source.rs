@@ -1,20 +1,21 @@
-//! Source: a directory tree goes out in rounds, the first with everything, each later one with what has changed.
+//! The sending side of a directory tree transfer. The first round sends everything, and later rounds send
+//! only changes.
 //!
 //! ```text
 //! open -> live round, ... -> (the container is frozen) -> frozen round(s) -> dropped
 //! ```
 //!
-//! While the container runs, the tree changes under the reader. Nothing fails for that: what vanishes is left out, what
-//! becomes shorter is cut, what is torn is torn at the target as well, and all of it looks changed in the next round.
-//! That works because a change shows in a file's times, with three exceptions, in which a file is *not settled* and
-//! read again whatever its times say:
-//! - it changed no longer than [`MARGIN_SECONDS`] before the round began: a clock's tick may be 10 ms, and a write
-//!   takes its time before it copies its data;
-//! - it is mapped shared, see [`super::mapped`];
-//! - it was cut.
+//! While the container runs, the tree changes during a round. That is no error: vanished files are skipped,
+//! shrunken files are sent partially, torn reads are sent as they are, and the next round detects all of
+//! these as changed. This relies on changes updating a file's timestamps. In three cases a file is
+//! *unsettled*, and is reread regardless of its timestamps:
+//! - it changed within [`MARGIN_SECONDS`] before the round started: a clock tick may be 10 ms, and a write
+//!   sets the timestamps before it copies its data;
+//! - it is mapped with `MAP_SHARED` (see [`super::mapped`]);
+//! - it was sent only partially.
 //!
-//! A frozen round is strict: what changes is an error then. After it nothing is taken to change any more, but by CRIU,
-//! which makes names for deleted files that are still open (`link_remap`) and doesn't hide that.
+//! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change the tree:
+//! it creates links to deleted files that are still open (`link_remap`), which updates timestamps as usual.
 
 use crate::error::SendError;
 use std::collections::HashMap;
@@ -33,28 +34,28 @@ use crate::scan::{Plan, Scan, Stamp, Suspect};
 use crate::tree::{Load, NodeId, Tree};
 use crate::{Pending, Reading, Summary};
 
-/// How long after its change a file's times can be relied on.
+/// How long after a change a file's timestamps become reliable for change detection.
 const MARGIN_SECONDS: i64 = 1;
 
-/// Whether a container can write to a tree.
+/// Whether the container can still write to a tree during a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// It can.
+    /// The container is running and may write.
     Live,
-    /// It can't, and never will again: after a thaw begin anew.
+    /// The container is frozen for good. If it is thawed, start a new transfer.
     Frozen,
 }
 
-/// A tree that is sent in rounds. It remembers what the target has, with about 300 bytes for each file and another
-/// thousandth of the files' content.
+/// Sends a directory tree in incremental rounds. Tracking the target's state takes about 300 bytes per file,
+/// plus 0.1% of the content size.
 #[derive(Debug)]
 pub struct Source {
     root: Root,
     tree: Tree,
     stamps: HashMap<NodeId, Stamp>,
-    /// How many looks there have been.
+    /// Number of scans so far.
     looks: u32,
-    /// How many rounds.
+    /// Number of completed rounds.
     rounds: u32,
     state: State,
     reading: Reading,
@@ -62,20 +63,14 @@ pub struct Source {
 }
 
 impl Source {
-    /// Opens the tree in a directory. Nothing has been sent of it.
-    ///
-    /// # Errors
-    /// When it can't be opened.
+    /// Opens the directory tree at `path` for a new transfer.
     pub fn open(path: &Path) -> Result<Self, SendError> {
         let failed = |cause| SendError::Read { what: "open", path: path.to_owned(), cause };
         Root::open(path).map_err(failed).map(Self::of)
     }
 
-    /// Opens the tree of the tmpfs that is mounted at `path` of a container. `container` is its root as we see it, which is
-    /// as hostile as the container: `/proc/PID/root`.
-    ///
-    /// # Errors
-    /// When there is no such tmpfs.
+    /// Opens the tmpfs mounted at `path` in a container for a new transfer. `container` is the container's
+    /// root as seen from the host (`/proc/PID/root`), and is untrusted.
     pub fn open_tmpfs(container: &Path, path: &Path) -> Result<Self, SendError> {
         let failed = |cause| SendError::Read { what: "open", path: path.to_owned(), cause };
         let root = Root::mounted(container, path).map_err(failed)?;
@@ -95,20 +90,18 @@ impl Source {
         }
     }
 
-    /// Sends a round. `tasks` are the processes, as numbered here, that may have files of the tree mapped.
+    /// Sends one round to `out`. `tasks` are the host PIDs of the processes that may have mapped files of the
+    /// tree.
     ///
     /// # Errors
-    /// When the tree can't be read or carried, or `out` fails; in a frozen round also when the tree changes. The source
-    /// is of no use then.
+    /// Fails if the tree can't be read or transferred, if writing to `out` fails, or if the tree changes
+    /// during a frozen round. The sender is unusable afterwards.
     pub fn send(&mut self, out: impl Write, state: State, tasks: &[i32]) -> Result<Summary, SendError> {
         self.round(out, state, tasks, &|| true)
     }
 
-    /// Sends a live round as [`Source::send`] does, but only as long as `goes_on` says so. What is left out is left to
-    /// the next round; also a large file may be cut.
-    ///
-    /// # Errors
-    /// As those of [`Source::send`].
+    /// Sends a live round like [`Source::send`], but stops once `goes_on` returns false, possibly in the
+    /// middle of a large file. The remainder is deferred to the next round.
     pub fn send_while(
         &mut self,
         out: impl Write,
@@ -129,7 +122,7 @@ impl Source {
             return Err(SendError::Spent);
         }
         let settled_before = (now()? - MARGIN_SECONDS, 0);
-        // Before any file is looked at, so that what is mapped later shows in its times.
+        // List the mappings before any stat, so that writes through later mappings show in the timestamps.
         let mapped = Mapped::by(tasks, self.root.device).map_err(SendError::Mapped)?;
         let plan = self.scan(state, &mapped)?;
         let mut out = FrameWriter::new(out);
@@ -154,7 +147,7 @@ impl Source {
         for path in plan.remove.into_iter().rev() {
             round.remove(path)?;
         }
-        // Each path is given up as it is sent.
+        // Consume the plan, so that each path is freed once it is sent.
         plan.send.into_iter().try_for_each(|path| round.send(&path))?;
         let Round { mut out, summary, .. } = round;
         out.record(&Record::End(End { digest: self.tree.digest() }))?;
@@ -165,24 +158,19 @@ impl Source {
         Ok(Summary { stream_bytes, ..summary })
     }
 
-    /// Reads the whole tree, which nobody may write to. `prefix` is put before each path.
-    ///
-    /// # Errors
-    /// When a file can't be read.
+    /// Computes content checksums of the whole tree, which must not be modified meanwhile. `prefix` is
+    /// prepended to each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix)
     }
 
-    /// What all rounds together have read so far.
+    /// Returns the read statistics accumulated over all rounds.
     #[must_use]
     pub fn reading(&self) -> Reading {
         self.reading
     }
 
-    /// What a round would send now; found by looking only, without reading files.
-    ///
-    /// # Errors
-    /// When the tree can't be looked at.
+    /// Estimates what a round would send now, from metadata only.
     pub fn pending(&mut self) -> Result<Pending, SendError> {
         let plan = self.scan(State::Live, &Mapped::default())?;
         let entries = (plan.send.len() + plan.remove.len()) as u64;
@@ -191,7 +179,7 @@ impl Source {
 
     fn scan(&mut self, state: State, mapped: &Mapped) -> Result<Plan, SendError> {
         let suspect = match (self.state, state) {
-            // Nothing has run in between.
+            // The container hasn't run since the last round.
             (State::Frozen, State::Frozen) => Suspect::Nothing,
             (State::Live, _) | (State::Frozen, State::Live) if self.root.tmpfs => Suspect::Files,
             (State::Live, _) | (State::Frozen, State::Live) => Suspect::Unsettled,
@@ -204,7 +192,7 @@ impl Source {
     }
 }
 
-/// The time by which the kernel stamps files, in seconds.
+/// Returns the current time in seconds, from the coarse clock that the kernel uses for file timestamps.
 fn now() -> Result<i64, SendError> {
     Ok(clock_gettime(ClockId::CLOCK_REALTIME_COARSE).map_err(SendError::Clock)?.tv_sec())
 }

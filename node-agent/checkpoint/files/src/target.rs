@@ -1,8 +1,9 @@
-//! Target: makes the tree that a source sends, round by round.
+//! The receiving side of a directory tree transfer, which applies the source's rounds.
 //!
-//! Nothing that comes is trusted. It writes only below its directory, never through a symlink, and never over anything:
-//! what isn't there is made under a new name, what is there is described, and a name can mean something else only after
-//! it has been removed. What it has made it remembers (see [`Tree`]), and compares with the source after each round.
+//! The stream is untrusted. The receiver writes only beneath its directory, never follows a symlink, and
+//! never replaces an entry implicitly: a path can refer to a different file only after it has been removed.
+//! The receiver tracks what it has created (see [`Tree`]) and compares that with the source's digest after
+//! each round.
 
 use crate::error::{ApplyError, disorder};
 use std::fs::File;
@@ -19,7 +20,7 @@ use crate::record::{FORMAT, Record, Start, path_of};
 use crate::root::{Root, names};
 use crate::tree::Tree;
 
-/// A directory in which a source's tree is made.
+/// Receives a directory tree into a local directory, round by round.
 #[derive(Debug)]
 pub struct Target {
     root: Root,
@@ -31,10 +32,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Begins a tree in an empty directory, which will get the owner, mode and attributes of the source's.
-    ///
-    /// # Errors
-    /// When it can't be opened or isn't empty.
+    /// Prepares to receive a tree into `path`, which must be an empty directory. The directory gets the
+    /// owner, mode and extended attributes of the source's root.
     pub fn open(path: &Path) -> Result<Self, ApplyError> {
         let failed = |what| move |cause| ApplyError::Make { what, path: path.to_owned(), cause };
         let root = Root::open(path).map_err(failed("open"))?;
@@ -44,31 +43,29 @@ impl Target {
         Ok(Self { root, tree: Tree::default(), rounds: 0, spent: false, most_bytes: u64::MAX, allowed: None })
     }
 
-    /// The same, for files that occupy no more than that.
+    /// Limits the total disk usage of the received files to `most_bytes`.
     #[must_use]
     pub fn limited(self, most_bytes: u64) -> Self {
         Self { most_bytes, ..self }
     }
 
-    /// Refuses all entries but the allowed ones. Every tree that comes from outside of this node needs this.
+    /// Rejects entries that violate the given policy. Required for every tree that comes from outside this
+    /// node.
     #[must_use]
     pub fn only(self, allowed: Allowed) -> Self {
         Self { allowed: Some(allowed), ..self }
     }
 
-    /// Reads the whole tree. `prefix` is put before each path.
-    ///
-    /// # Errors
-    /// When a file can't be read.
+    /// Computes content checksums of the whole tree. `prefix` is prepended to each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix)
     }
 
-    /// Takes one round.
+    /// Reads one round from `source` and applies it to the directory.
     ///
     /// # Errors
-    /// When the stream is damaged, hostile or can't be written, or when the tree comes out different from the source's.
-    /// The target is of no use then.
+    /// Fails if the stream is corrupt or malicious, if writing fails, or if the resulting tree differs from
+    /// the source's. The receiver is unusable afterwards.
     pub fn apply(&mut self, source: impl Read) -> Result<Summary, ApplyError> {
         if std::mem::replace(&mut self.spent, true) {
             return Err(ApplyError::Spent);
@@ -79,7 +76,7 @@ impl Target {
         let mut end = None;
         while let Some(payload) = frames.next()? {
             if end.is_some() {
-                return disorder("it goes on after its end");
+                return disorder("data after the end record");
             }
             let record = Record::decode(payload)?;
             if let (Record::Entry(entry), Some(allowed)) = (&record, &self.allowed)
@@ -89,7 +86,7 @@ impl Target {
             }
             end = arrival.record(record)?;
         }
-        let Some(end) = end else { return disorder("it has no end") };
+        let Some(end) = end else { return disorder("missing end record") };
         let summary = arrival.summary();
         if self.tree.digest() != end.digest {
             return Err(ApplyError::Diverged);
@@ -100,7 +97,7 @@ impl Target {
     }
 
     fn start(&self, frames: &mut FrameReader<impl Read>) -> Result<(), ApplyError> {
-        let Some(payload) = frames.next()? else { return disorder("it is empty") };
+        let Some(payload) = frames.next()? else { return disorder("stream is empty") };
         match Record::decode(payload)? {
             Record::Start(Start { format, .. }) if format != FORMAT => {
                 Err(ApplyError::Format { found: format })
@@ -110,17 +107,14 @@ impl Target {
             }
             Record::Start(_) => Ok(()),
             Record::Remove(_) | Record::Entry(_) | Record::Block(_) | Record::Hole(_) | Record::End(_) => {
-                disorder("it does not begin at the beginning")
+                disorder("missing start record")
             }
         }
     }
 }
 
-/// Brings to the disk what a tree has, so that it outlives a failure of power. It takes as long as writing all that is not
-/// on the disk yet, by anybody; so call it between rounds as well.
-///
-/// # Errors
-/// When the tree can't be opened, or the disk fails.
+/// Flushes a received tree to disk with `syncfs`, so that it survives a power failure. This writes out all
+/// dirty data of the whole file system, so also call it between rounds to keep the final call short.
 pub fn sync(tree: &Path) -> io::Result<()> {
     Ok(syncfs(File::open(tree)?)?)
 }

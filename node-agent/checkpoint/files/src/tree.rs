@@ -1,8 +1,9 @@
-//! What the target's directory holds: names, what is behind them, and one digest of it all.
+//! An in-memory model of the target's directory tree: its paths, the nodes (inodes) they refer to, and a
+//! digest of both.
 //!
-//! The source keeps one, too: it is how it knows what to send. Both change theirs by the same calls, record by record,
-//! and compare digests at the end of each round. The digest is a sum over names and nodes, so a round costs what it
-//! changes and not what there is.
+//! The source keeps its own copy of the model to know what to send. Both sides update theirs identically,
+//! record by record, and compare digests at the end of each round. The digest is a sum over paths and nodes,
+//! so a round's cost depends on the size of the changes and not of the tree.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,13 +13,13 @@ use ring::digest::{Context, SHA256};
 use crate::blocks::Blocks;
 use crate::record::{Entry, Kind};
 
-/// How many names a tree may have: about 300 bytes of memory go with each.
+/// Maximum number of paths in a tree. Each takes about 300 bytes of memory.
 pub(super) const NAMES_MAX: usize = 8 << 20;
 
-/// How long their paths may be together. While it looks at a tree the source has some of them several times.
+/// Maximum total length of all paths in a tree. During a scan, the source holds several copies of some paths.
 pub(super) const PATHS_BYTES_MAX: usize = 256 << 20;
 
-/// How many names there are, and how long their paths are together.
+/// The number and total length of a tree's paths, for enforcing limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Load {
     names: usize,
@@ -26,7 +27,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Whether there may be a name more.
+    /// Whether `path` can be added without exceeding the limits.
     pub(super) fn has_room(self, path: &[u8]) -> bool {
         self.names < NAMES_MAX && self.path_bytes + path.len() <= PATHS_BYTES_MAX
     }
@@ -42,29 +43,30 @@ impl Load {
     }
 }
 
-/// A file or directory, whatever its names. Counted from 0 as they are made, so equal on both sides.
+/// Identifies a file or directory independently of its paths. Assigned sequentially from 0, so source and
+/// target agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct NodeId(u64);
 
-/// What is behind one or more names.
+/// A file, directory or other inode that one or more paths refer to.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) kind: Kind,
-    /// Digest of what can only be made new: a symlink's text, a device's number.
+    /// Digest of the properties that can't change in place: a symlink's target and a device number.
     fixed: u128,
     names: u32,
-    /// Digest of all that describes it, without its names.
+    /// Digest of the node's metadata, excluding its paths.
     described: u128,
     pub(super) blocks: Blocks,
-    /// The target's: what its content occupies.
+    /// Disk usage of the content. Used only on the target.
     stored_bytes: u64,
 }
 
-/// A name.
+/// A path's link to a node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Name {
     pub(super) node: NodeId,
-    /// The source's: when it last saw it.
+    /// Sequence number of the last scan that saw this path. Used only on the source.
     pub(super) seen: u32,
 }
 
@@ -75,7 +77,7 @@ pub(super) struct Tree {
     nodes: HashMap<NodeId, Node>,
     made: u64,
     sum: u128,
-    /// What all files occupy together.
+    /// Total disk usage of all files.
     stored_bytes: u64,
 }
 
@@ -84,7 +86,7 @@ impl Tree {
         self.stored_bytes
     }
 
-    /// Notes what a file occupies now.
+    /// Records a file's current disk usage.
     pub(super) fn measure(&mut self, id: NodeId, bytes: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             let before = std::mem::replace(&mut node.stored_bytes, bytes);
@@ -101,19 +103,19 @@ impl Tree {
         Some((id, self.nodes.get(&id)?))
     }
 
-    /// Notes that the source saw a name.
+    /// Records that the scan with sequence number `when` saw `path`.
     pub(super) fn see(&mut self, path: &[u8], when: u32) {
         if let Some(name) = self.names.get_mut(path) {
             name.seen = when;
         }
     }
 
-    /// The names that were not seen then.
+    /// Returns the paths that the scan with sequence number `when` didn't see.
     pub(super) fn unseen(&self, when: u32) -> impl Iterator<Item = &Vec<u8>> {
         self.names.iter().filter(move |(_, name)| name.seen != when).map(|(path, _)| path)
     }
 
-    /// Makes or describes what an entry says. The content of a file is given as it will be.
+    /// Creates or updates the node for `entry`. `blocks` are the checksums of its resulting content.
     pub(super) fn put(&mut self, entry: &Entry, blocks: Blocks) -> NodeId {
         let id = match self.names.get(&entry.path) {
             Some(name) => name.node,
@@ -139,7 +141,7 @@ impl Tree {
         id
     }
 
-    /// Gives a node another name.
+    /// Adds a path (hard link) to a node.
     pub(super) fn name(&mut self, path: &[u8], id: NodeId) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.names += 1;
@@ -149,7 +151,8 @@ impl Tree {
         }
     }
 
-    /// Takes a name away, and says what it meant. What has no name left is forgotten; its id comes back.
+    /// Removes a path and returns its node's type. If that was the last link, also removes the node and
+    /// returns its ID.
     pub(super) fn remove(&mut self, path: &[u8]) -> Option<(Kind, Option<NodeId>)> {
         let id = self.names.remove(path)?.node;
         self.load.remove(path);
@@ -166,17 +169,17 @@ impl Tree {
         Some((kind, Some(id)))
     }
 
-    /// What a file holds.
+    /// Returns the block checksums of a file.
     pub(super) fn blocks(&self, id: NodeId) -> Option<&Blocks> {
         self.nodes.get(&id).map(|node| &node.blocks)
     }
 
-    /// Whether an entry says nothing new of a node.
+    /// Whether the node already has the metadata in `entry`.
     pub(super) fn is_described(&self, id: NodeId, entry: &Entry) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.described == described(entry))
     }
 
-    /// Takes a file's content out, for it to be changed and put back.
+    /// Takes a file's block checksums out of the model, to be updated and returned with [`Tree::put`].
     pub(super) fn take_blocks(&mut self, path: &[u8]) -> Option<Blocks> {
         let id = self.names.get(path)?.node;
         let node = self.nodes.get_mut(&id)?;
@@ -193,7 +196,7 @@ impl Tree {
 }
 
 impl Node {
-    /// Whether an entry can describe this node; else it must be made anew.
+    /// Whether `entry` can be applied to this node in place. Otherwise the node must be recreated.
     pub(super) fn may_become(&self, entry: &Entry) -> bool {
         self.kind == entry.kind() && self.fixed == fixed(entry)
     }

@@ -1,19 +1,22 @@
-//! The file locks that a container's processes hold, and how they get back those that CRIU's restore loses.
+//! Records the file locks that a container's processes hold, and reacquires those that CRIU loses in a
+//! restore.
 //!
-//! A process loses all its POSIX locks (`F_SETLK` of fcntl(2)) on a file as soon as it closes any descriptor of that file. CRIU
-//! restores the locks of a process first and its mappings afterwards. For each mapped file it opens another descriptor, maps the
-//! file, and closes that descriptor: the locks are gone. SQLite's WAL mode locks a file that it has mapped, and so do others.
-//! CRIU's dump also leaves out a POSIX lock that was taken through a descriptor which the process has inherited.
+//! A process loses all its POSIX locks (`F_SETLK`, fcntl(2)) on a file as soon as it closes any descriptor of
+//! that file. CRIU restores a process's locks before its mappings. For each mapped file, it opens another
+//! descriptor, maps the file and closes the descriptor, which drops the locks. SQLite in WAL mode, among
+//! others, locks a file that it has mapped. CRIU's dump also omits a POSIX lock that was taken through an
+//! inherited descriptor.
 //!
-//! Therefore this module doesn't ask which locks CRIU loses. It compares:
+//! Instead of predicting which locks CRIU loses, this module compares the locks before and after:
 //!
 //! ```text
-//! dump:    the container is frozen ─► held: note every lock ─► the checkpoint's description
-//! restore: post-restore, nothing has run ─► give_back: each process takes again what it lacks ─► the container runs
+//! dump:    container is frozen ─► record every lock ─► dump manifest
+//! restore: post-restore, nothing has run ─► each process reacquires its missing locks ─► container runs
 //! ```
 //!
-//! After `post-restore` CRIU closes nothing in the container's processes but files of its own. A lock that can't be taken again
-//! makes the restore fail: a program that believes to hold a lock and doesn't would destroy its data.
+//! After `post-restore`, CRIU closes only its own files in the container's processes. If a lock cannot be
+//! reacquired, the restore fails: an application that wrongly believes it holds a lock could corrupt its
+//! data.
 
 mod entry;
 mod take;
@@ -37,86 +40,68 @@ use take::take;
 /// A lock that a process holds through one of its descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldLock {
-    /// The process, as the container numbers it.
+    /// PID of the lock holder in the container's PID namespace.
     pub process: u32,
-    /// The descriptor's number.
     pub fd: i32,
-    /// The lock.
     #[serde(flatten)]
     pub lock: Lock,
 }
 
-/// How many locks are written down. Each duplicate of a descriptor shows all of its locks again, and costs the container nothing.
+/// Maximum number of file locks recorded in a dump. Every duplicate of a descriptor lists all its locks
+/// again, at no cost to the container.
 const LOCKS_MAX: usize = 1 << 18;
 
-/// The locks of a container can't be found out, or not be restored.
+/// An error recording or restoring a container's file locks.
 #[derive(Debug, Error)]
 pub enum LockError {
-    /// The thread that looks for them can't be started.
-    #[error("start a thread that looks for file locks")]
+    #[error("failed to spawn the thread that scans file locks")]
     Thread(#[source] io::Error),
-    /// The container's processes are unknown.
-    #[error("list the container's processes")]
+    #[error("failed to list the container's processes")]
     List(#[from] FreezerError),
-    /// The kernel doesn't tell a process's locks, or CRIU's list of locks can't be read.
-    #[error("read the file locks in {path}")]
+    /// A process's locks in `/proc`, or CRIU's list of locks, could not be read.
+    #[error("failed to read file locks from {path}")]
     Read {
-        /// The file that tells them.
         path: PathBuf,
-        /// Why not.
         #[source]
         cause: io::Error,
     },
-    /// The container holds too many locks.
-    #[error("the container holds more than {LOCKS_MAX} file locks, counted once for each descriptor")]
+    #[error("the container exceeds the limit of {LOCKS_MAX} file locks (counted once per descriptor)")]
     TooMany,
-    /// A process that held a lock has not been restored.
     #[error("process {process} held a file lock, but was not restored")]
     Missing {
-        /// The process, as the container numbers it.
+        /// PID in the container's PID namespace.
         process: u32,
     },
-    /// A process can't take a lock again that it held.
-    #[error("process {process} held {lock} on {path} (descriptor {fd}) and can't take it again")]
+    #[error("failed to reacquire {lock} on {path} (descriptor {fd}) in process {process}")]
     Take {
-        /// The process, as the container numbers it.
+        /// PID in the container's PID namespace.
         process: u32,
-        /// The descriptor's number.
         fd: i32,
-        /// The locked file.
         path: PathBuf,
-        /// The lock.
         lock: Lock,
-        /// Why not.
         #[source]
         cause: InjectError,
     },
 }
 
-/// A look at the locks of a frozen container. A thread takes it while CRIU dumps, so that it doesn't make the freeze longer.
+/// A background scan of a frozen container's file locks. It runs in parallel with CRIU's dump, so it adds no
+/// freeze time.
 pub struct Looking(io::Result<JoinHandle<Result<Vec<HeldLock>, LockError>>>);
 
 impl Looking {
-    /// Begins to look.
     pub fn begin(freezer: Freezer) -> Self {
         Self(thread::Builder::new().name("locks".to_owned()).spawn(move || held(&freezer)))
     }
 
-    /// Waits for what was found: every lock that the container's processes hold.
-    ///
-    /// # Errors
-    /// When a process can't be looked at.
+    /// Waits for the scan to finish and returns every lock that the container's processes hold.
     pub fn end(self) -> Result<Vec<HeldLock>, LockError> {
         let looking = self.0.map_err(LockError::Thread)?;
         looking.join().unwrap_or_else(|panic| resume_unwind(panic))
     }
 }
 
-/// Every lock that the processes of a frozen container hold. Takes some 5 microseconds for each file that they have open.
-/// (`/proc/locks` has the locks of all processes, but the kernel waits for 10 ms and more before it tells them.)
-///
-/// # Errors
-/// When a process can't be looked at.
+/// Lists every lock that a frozen container's processes hold. Takes about 5 microseconds per open file,
+/// whereas reading `/proc/locks` blocks for 10 ms or more.
 fn held(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
     for (process, pid) in processes(freezer)? {
@@ -130,10 +115,11 @@ fn held(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     Ok(found)
 }
 
-/// Has the processes of a restored container, none of which has run yet, take again those of these locks that they lack.
+/// Makes the processes of a restored container, which must not have run yet, reacquire any locks in `held`
+/// that they lack.
 ///
 /// # Errors
-/// When a lock can't be taken again. The container must not run then.
+/// Fails if a lock cannot be reacquired. The container must then not be resumed.
 pub fn give_back(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> {
     let processes = processes(freezer)?;
     let mut lost: BTreeMap<u32, Vec<HeldLock>> = BTreeMap::new();
@@ -147,7 +133,7 @@ pub fn give_back(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> 
     lost.iter().try_for_each(|(process, locks)| take_again(processes[process], locks))
 }
 
-/// The descriptors of a process that are files. A process that has ended has none.
+/// Lists a process's descriptors that refer to files. Empty if the process has exited.
 fn files(pid: i32) -> Result<Vec<i32>, LockError> {
     let path = PathBuf::from(format!("/proc/{pid}/fd"));
     let fds = match fs::read_dir(&path) {
@@ -159,7 +145,7 @@ fn files(pid: i32) -> Result<Vec<i32>, LockError> {
     Ok(fds.flatten().filter(is_file).filter_map(|fd| fd.file_name().to_str()?.parse().ok()).collect())
 }
 
-/// The locks that a process holds through a descriptor (proc_pid_fdinfo(5)).
+/// Lists the locks that a process holds through a descriptor (proc_pid_fdinfo(5)).
 fn locks(pid: i32, fd: i32) -> Result<Vec<Lock>, LockError> {
     let path = PathBuf::from(format!("/proc/{pid}/fdinfo/{fd}"));
     match fs::read_to_string(&path) {
@@ -173,7 +159,7 @@ fn has_ended(cause: &io::Error) -> bool {
     cause.kind() == io::ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ESRCH)
 }
 
-/// Has one process take locks.
+/// Makes one process acquire `locks` through syscall injection.
 fn take_again(pid: i32, locks: &[HeldLock]) -> Result<(), LockError> {
     let failed = |one: &HeldLock, cause| {
         let path = fs::read_link(format!("/proc/{pid}/fd/{}", one.fd)).unwrap_or_default();

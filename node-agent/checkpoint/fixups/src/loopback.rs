@@ -1,17 +1,18 @@
-//! Drops the TCP packets on a task's loopback link while CRIU saves or restores the task's sockets.
+//! Drops TCP packets on a task's loopback interface while CRIU dumps or restores the task's sockets.
 //!
-//! TCP goes on while processes are frozen, and CRIU handles one socket after the other. In a dump, data could leave a sender
-//! that isn't saved yet for a receiver that is saved already, and would be lost. In a restore, the kernel would answer with a
-//! reset for a peer that isn't restored yet. The node's shield doesn't see these packets, because they never leave the task.
+//! TCP keeps running while processes are frozen, and CRIU handles sockets one at a time. During a dump, data
+//! sent from a socket that is not yet dumped to one that already is would be lost. During a restore, the
+//! kernel would send a reset on behalf of a peer that is not yet restored. The node's ingress block does not
+//! see these packets, because they never leave the task.
 //!
-//! So a table of nftables in the task's network namespace has one rule:
+//! So this module installs an nftables table with one rule in the task's network namespace:
 //!
 //! ```text
 //! chain input { type filter hook input priority 0; iif lo meta l4proto tcp meta mark != 0xc114 drop }
 //! ```
 //!
-//! This module sends the messages itself, because the task would stand still while the program `nft` starts and ends. TCP
-//! repeats what was dropped.
+//! It sends the netlink messages directly, because running the `nft` binary would add to the freeze time. TCP
+//! retransmits the dropped packets.
 
 use std::os::fd::OwnedFd;
 use std::{io, thread};
@@ -22,14 +23,14 @@ use rustix::net::{RecvFlags, netlink::NETFILTER, recv};
 use checkpoint_criu::Refused;
 use checkpoint_process::netlink::{self, HEADER, attribute, message};
 
-/// The table of a restore.
+/// Name of the nftables table that blocks loopback traffic during a restore.
 const RESTORE_TABLE: &str = "dray-restore";
-/// The mark of the packets by which CRIU restores a connection that is half closed.
+/// Packet mark (fwmark) on the packets that CRIU sends to restore a half-closed connection.
 const CRIU_MARK: u32 = 0xc114;
-/// The index of the loopback link in every network namespace.
+/// Interface index of `lo`, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-// These numbers are those of linux/netfilter/nf_tables.h and nfnetlink.h. So are the numbers of the attributes below.
+// These constants, and the attribute numbers below, come from linux/netfilter/nf_tables.h and nfnetlink.h.
 const SUBSYSTEM: u8 = 10;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
@@ -41,22 +42,22 @@ const REQUEST: u16 = 1;
 const CREATE: u16 = 0x400;
 const NESTED: u16 = 0x8000;
 const FAMILY_INET: u8 = 1;
-/// The kernel deletes a table with this flag when the socket that has made the table is closed.
+/// `NFT_TABLE_F_OWNER`: the kernel deletes the table when the socket that created it is closed.
 const TABLE_OWNED: i32 = 2;
 
-/// Closes the loopback link of a network namespace whose sockets are about to be restored. The link stays closed if the caller dies,
-/// because the restore goes on.
+/// Blocks loopback TCP traffic in a network namespace whose sockets are about to be restored. The block
+/// outlives the caller, because the restore continues even if the caller dies.
 ///
 /// # Errors
-/// When the namespace can't be entered, or the kernel has no nftables.
+/// Fails if the namespace cannot be entered or the kernel lacks nftables.
 pub fn close(namespace: OwnedFd) -> io::Result<()> {
     Filter::of(namespace)?.apply(&create(RESTORE_TABLE, 0))
 }
 
-/// Undoes [`close`]. Safe to repeat.
+/// Removes the loopback block installed by [`close`]. Idempotent.
 ///
 /// # Errors
-/// When the namespace can't be entered, or the kernel has no nftables.
+/// Fails if the namespace cannot be entered or the kernel lacks nftables.
 pub fn open(namespace: OwnedFd) -> io::Result<()> {
     match Filter::of(namespace)?.apply(&delete(RESTORE_TABLE)) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -64,27 +65,30 @@ pub fn open(namespace: OwnedFd) -> io::Result<()> {
     }
 }
 
-/// A loopback link that is closed for a dump. The link opens when this value is dropped, and when this process dies.
+/// RAII guard that blocks loopback TCP traffic during a dump. The block is lifted on drop, or when this
+/// process dies.
 pub struct Closed {
     filter: Filter,
-    /// The table's name, until the table is deleted.
+    /// Name of the nftables table, or `None` once it has been deleted.
     table: Option<String>,
 }
 
 impl Closed {
-    /// Closes the loopback link of a process. Several dumps may close the same link, each under a name of its own.
+    /// Blocks loopback TCP traffic in the network namespace of `pid`. Concurrent dumps may block the same
+    /// namespace under different names.
     pub fn new(pid: i32, name: &str) -> Result<Self, Refused> {
         let table = format!("dray-{name}");
         let closed = netlink::namespace_of(pid).and_then(Filter::of).and_then(|filter| {
             filter.apply(&create(&table, TABLE_OWNED))?;
             Ok(Self { filter, table: Some(table) })
         });
-        closed.map_err(|cause| Refused::because(format!("close the loopback link with nftables: {cause}")))
+        closed.map_err(|cause| Refused::because(format!("failed to block loopback traffic with nftables: {cause}")))
     }
 
-    /// Opens the link, and keeps the socket. While a socket is being closed, the kernel lets other changes of the filter wait.
+    /// Lifts the loopback block but keeps the netlink socket open, because closing it would delay other
+    /// nftables updates.
     pub fn open(&mut self) {
-        // If this fails, the table goes with the socket.
+        // If the deletion fails, the kernel removes the table when the socket is closed.
         let _deleted = self.table.take().map(|table| self.filter.apply(&delete(&table)));
     }
 }
@@ -95,7 +99,7 @@ impl Drop for Closed {
     }
 }
 
-/// A socket to the packet filter of one network namespace. The socket is missing only while the value is dropped.
+/// An nftables netlink socket in one network namespace. It is `None` only during drop.
 struct Filter(Option<OwnedFd>);
 
 impl Filter {
@@ -103,12 +107,12 @@ impl Filter {
         Ok(Self(Some(netlink::open(namespace, NETFILTER)?)))
     }
 
-    /// Makes all changes or none.
+    /// Applies a batch of nftables changes atomically.
     fn apply(&self, changes: &[u8]) -> io::Result<()> {
         let socket = self.0.as_ref().ok_or(Errno::BADF)?;
         let [begin, end] = [BATCH_BEGIN, BATCH_END].map(|kind| message(kind, REQUEST, &[0, 0, 0, SUBSYSTEM]));
         rustix::io::write(socket, &[&begin, changes, &end].concat())?;
-        // The kernel has done its work during the write. It answers only if it has refused.
+        // The kernel processes the batch during the write and replies only on error.
         let mut answer = [0; HEADER + 4];
         match recv(socket, &mut answer[..], RecvFlags::DONTWAIT) {
             Err(Errno::AGAIN) => Ok(()),
@@ -122,7 +126,8 @@ impl Filter {
 }
 
 impl Drop for Filter {
-    /// Closing the socket waits until the kernel has freed deleted rules. Another thread does that, if one can be started.
+    /// Closes the socket on a background thread if possible, because closing blocks until the kernel has
+    /// freed deleted rules.
     fn drop(&mut self) {
         let socket = self.0.take();
         drop(thread::Builder::new().name("close".into()).spawn(move || drop(socket)));
@@ -155,7 +160,8 @@ fn change(kind: u8, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     message(u16::from_be_bytes([SUBSYSTEM, kind]), REQUEST | flags, &body)
 }
 
-/// Two expressions: one loads a property of the packet into a register, and one compares the register with a value.
+/// Builds two nftables expressions: one loads a packet meta key into a register, the other compares it with
+/// `value`.
 fn compare(property: i32, operator: i32, value: &[u8]) -> Vec<u8> {
     let register = || number(1, libc::NFT_REG_1);
     let load = expression("meta", &[register(), number(2, property)]);
@@ -212,8 +218,8 @@ mod tests {
             check(true);
             let mut closed = Closed::new(own, "dump").unwrap();
             check(false);
-            assert!(Closed::new(own, "dump").is_err(), "the kernel's refusal is heard");
-            // A process that dies only closes its socket.
+            assert!(Closed::new(own, "dump").is_err(), "the kernel must reject a duplicate table");
+            // Simulate process death, which only closes the socket.
             drop(closed.filter.0.take());
             check(true);
         });

@@ -1,11 +1,12 @@
-//! What a move needs of a container's TCP sockets, beside CRIU.
+//! TCP socket fix-ups that a migration needs in addition to CRIU.
 //!
-//! **After a restore.** A restored socket asks its peer what it has received, and sends on when it hears the answer. Within a task
-//! that question is dropped (see [`crate::loopback`]), and waiting data would wait for TCP's timers. So the socket asks again.
+//! **After a restore.** A restored socket sends a window probe and resumes sending when the peer acknowledges
+//! it. Within a task, that probe is dropped (see [`crate::loopback`]), so queued data would wait for TCP's
+//! timers. This module triggers another probe.
 //!
-//! **After CRIU was killed.** While CRIU waits in `post-dump`, the container's TCP sockets are in repair mode. CRIU ends that mode when it is told to
-//! abort. If it is killed instead, the first segment after a thaw resets the connection. As long as the container is
-//! frozen, another process can still end the mode.
+//! **After CRIU was killed.** While CRIU waits in `post-dump`, the container's TCP sockets are in repair
+//! mode. CRIU turns repair mode off when it aborts. If it is killed instead, the first segment after a thaw
+//! resets the connection. As long as the container is frozen, another process can still turn repair mode off.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,46 +20,40 @@ use thiserror::Error;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::sys;
 
-/// What can go wrong with the sockets of a container.
+/// An error accessing or recovering a container's sockets.
 #[derive(Debug, Error)]
 pub enum SocketError {
-    /// The container's processes can't be listed.
-    #[error("list the container's processes")]
+    #[error("failed to list the container's processes")]
     List(#[source] FreezerError),
-    /// A process's descriptors can't be listed or fetched.
-    #[error("fetch the sockets of process {pid}")]
+    /// A process's descriptors could not be listed or duplicated.
+    #[error("failed to access the sockets of process {pid}")]
     Fetch {
-        /// The process.
         pid: i32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// A socket refuses to leave repair mode.
-    #[error("take socket {fd} of process {pid} out of repair mode")]
+    #[error("failed to take socket {fd} of process {pid} out of TCP repair mode")]
     Leave {
-        /// The process.
         pid: i32,
-        /// The number of the process's descriptor.
         fd: i32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
-/// Takes every TCP socket of a **frozen** container out of repair mode, and returns how many there were. Safe to repeat.
+/// Takes every TCP socket of a **frozen** container out of repair mode and returns how many were in it.
+/// Idempotent.
 ///
-/// Call this before you thaw a container of whose dump you don't know the outcome.
+/// Call this before thawing a container whose dump had an unknown outcome.
 ///
 /// # Errors
-/// When a socket can't be reached. A thaw would reset its connection.
+/// Fails if a socket is inaccessible. Thawing the container would then reset that connection.
 pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
     let mut healed = 0;
     for pid in freezer.pids().map_err(SocketError::List)? {
         for socket in sockets(pid)? {
             let (fd, socket) = socket?;
-            // Sockets of other kinds answer with an error, because they don't know the option.
+            // Non-TCP sockets return an error, because they do not support the option.
             if sys::is_in_repair(socket.as_fd()).unwrap_or(false) {
                 sys::leave_repair(socket.as_fd()).map_err(|cause| SocketError::Leave { pid, fd, cause })?;
                 healed += 1;
@@ -68,15 +63,12 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
     Ok(healed)
 }
 
-/// Lets data flow at once that waits in a restored container for a peer within the same task.
-///
-/// # Errors
-/// When a process's sockets can't be reached.
+/// Makes a restored container's sockets immediately resume sending queued data to peers in the same task.
 pub fn wake_local_senders(freezer: &Freezer) -> Result<(), SocketError> {
     for pid in freezer.pids().map_err(SocketError::List)? {
         for socket in sockets(pid)? {
             let socket = TcpStream::from(socket?.1);
-            // Sockets of other kinds answer with errors.
+            // Non-TCP sockets return errors.
             if waits_for_local_peer(&socket).unwrap_or(false) {
                 let _other_kind = ask_for_acknowledgement(&socket);
             }
@@ -97,15 +89,15 @@ pub fn is_within_task(own: SocketAddr, peer: SocketAddr) -> bool {
 }
 
 fn ask_for_acknowledgement(socket: &impl AsFd) -> io::Result<()> {
-    // A socket that leaves repair mode sends a window probe, even if it wasn't in that mode. The peer answers with an
-    // acknowledgement. But the socket also forgets that its address may be used again.
+    // Turning repair mode off sends a window probe, even if the socket was not in repair mode, and the peer
+    // replies with an ACK. It also clears `SO_REUSEADDR`, so restore that afterwards.
     let may_reuse = socket_reuseaddr(socket)?;
     sys::leave_repair(socket.as_fd())?;
     Ok(set_socket_reuseaddr(socket, may_reuse)?)
 }
 
-/// Duplicates of all sockets of a process, with the numbers of its descriptors. They are made one by one, because the process may
-/// have more sockets than we may have descriptors.
+/// Yields a duplicate of each socket of a process with its descriptor number. Duplicates lazily, because the
+/// process may have more sockets than our descriptor limit allows.
 fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), SocketError>>, SocketError> {
     let failed = move |cause| SocketError::Fetch { pid, cause };
     let (owner, numbers) = (Owner::open(pid).map_err(failed)?, socket_numbers(pid).map_err(failed)?);
@@ -113,7 +105,7 @@ fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), Socke
     Ok(numbers.into_iter().map(duplicate).filter_map(Result::transpose))
 }
 
-/// A process whose descriptors we duplicate. It may have ended.
+/// The pidfd of a process whose descriptors are duplicated. `None` if the process has exited.
 pub struct Owner(Option<OwnedFd>);
 
 impl Owner {
@@ -121,7 +113,7 @@ impl Owner {
         unless_gone(Pid::from_raw(pid).map(|pid| pidfd_open(pid, PidfdFlags::empty()))).map(Self)
     }
 
-    /// Returns `None` if the process has closed the descriptor meanwhile, or has ended.
+    /// Duplicates a descriptor of the process. Returns `None` if the process has closed it or exited.
     pub fn duplicate(&self, fd: i32) -> io::Result<Option<OwnedFd>> {
         unless_gone(self.0.as_ref().map(|process| pidfd_getfd(process, fd, PidfdGetfdFlags::empty())))
     }
@@ -159,7 +151,8 @@ mod tests {
     use std::io::Write;
     use std::net::{TcpListener, TcpStream};
 
-    /// Sends something that the peer doesn't acknowledge by itself at once. Returns whether it has when asked.
+    /// Sends data whose ACK the peer delays, and returns whether a window probe makes the peer acknowledge it
+    /// immediately.
     fn is_acknowledged_when_asked() -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -175,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_peer_acknowledges_when_asked() {
-        // On a busy machine, the 40 ms after which it acknowledges by itself may have passed.
+        // On a busy machine, the 40 ms delayed-ACK timer may fire before the probe.
         let count = (0..20).filter(|_| is_acknowledged_when_asked()).count();
         assert!(count > 10, "only {count} of 20");
     }

@@ -1,20 +1,22 @@
-//! Carries the controlling terminals of a container's processes.
+//! Preserves the controlling terminals of a container's processes across dump and restore.
 //!
-//! Only the leader of a session can take a controlling terminal. All other processes inherit theirs when they are forked
-//! (credentials(7)). But CRIU forks all processes first, and makes the terminals afterwards. With CRIU alone, the children
-//! of a shell can't open `/dev/tty` after a restore, and a nested shell has no job control. So we make the terminals earlier:
+//! Only a session leader can acquire a controlling terminal; all other processes inherit theirs at fork
+//! (credentials(7)). But CRIU forks all processes first and creates the terminals afterwards. With CRIU
+//! alone, a shell's children cannot open `/dev/tty` after a restore, and a nested shell has no job control.
+//! So this module creates the terminals earlier:
 //!
 //! ```text
-//! post-dump              note:    who has which terminal ─► the checkpoint's description
-//! post-setup-namespaces  follow:  the init makes all terminals ─► each leader takes its own before it forks
-//!                                 ─► when CRIU wants to make a terminal, it gets ours, and restores its settings
-//! post-restore           correct: processes give up a terminal that they didn't have; foreground groups are set
+//! post-dump              record:  which process has which terminal ─► dump manifest
+//! post-setup-namespaces  trace:   init creates all terminals ─► each leader acquires its own before forking
+//!                                 ─► when CRIU opens a new terminal, it gets ours and restores its settings
+//! post-restore           correct: processes release terminals they did not have; foreground groups are set
 //! ```
 //!
-//! A checkpoint without a controlling terminal is restored without any of this.
+//! A checkpoint without a controlling terminal skips these restore steps.
 //!
-//! The description may be hostile. Its numbers only choose among the restored processes and the terminals that the init
-//! has opened with the container's own privileges. A description that doesn't fit the images makes the restore fail.
+//! The manifest is untrusted. Its numbers only select among the restored processes and the terminals that
+//! init opened with the container's own privileges. A manifest that does not match the images fails the
+//! restore.
 
 mod calls;
 mod facts;
@@ -40,58 +42,60 @@ pub use images::external;
 pub use plan::Obstacle;
 pub use plan::blockers;
 
-/// A pseudoterminal of a container. Processes and groups have the container's numbers.
+/// A pseudoterminal of a container. PIDs and process group IDs are in the container's PID namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terminal {
-    /// The name below `/dev/pts`.
+    /// The terminal's index under `/dev/pts`.
     number: u32,
-    /// Rows, columns, width and height.
+    /// Window size: rows, columns, and width and height in pixels.
     size: [u16; 4],
-    /// CRIU opens the master in one of these processes.
+    /// PIDs of the processes in which CRIU may open the terminal's master.
     openers: BTreeSet<i32>,
     session: Option<Session>,
 }
 
-/// The session that a terminal controls.
+/// The session of which a terminal is the controlling terminal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Session {
     leader: i32,
-    /// The foreground group. None if its job has ended, and its number is unknown.
+    /// The foreground process group. `None` if that job has exited and its ID is unknown.
     foreground: Option<i32>,
-    /// The processes that have the terminal. Other processes of the session have given it up, or are older than it.
+    /// The processes that have this controlling terminal. Others in the session have released it or were
+    /// forked before it was acquired.
     members: BTreeSet<i32>,
 }
 
-/// Why a container's terminals can't be carried.
+/// An error recording or restoring a container's terminals.
 #[derive(Debug, Error)]
 pub enum TerminalError {
-    #[error("list the container's processes")]
+    #[error("failed to list the container's processes")]
     List(#[from] FreezerError),
-    #[error("find out which terminals the container's processes have")]
+    #[error("failed to inspect the terminals of the container's processes")]
     Look(#[source] io::Error),
     #[error("{0} {1}: {advice}", advice = .1.advice())]
     Blocked(Name, Obstacle),
-    #[error("describe the terminals in {path}")]
+    #[error("failed to add terminal information to CRIU image {path}")]
     Image {
         path: PathBuf,
         #[source]
         cause: io::Error,
     },
-    #[error("follow the restored processes to give them their terminals")]
+    #[error("failed to trace the restored processes to restore their terminals")]
     Follow(#[source] io::Error),
-    #[error("give a restored process its terminal")]
+    #[error("failed to set up the terminal of a restored process")]
     Give(#[from] InjectError),
-    #[error("the checkpoint's description of terminals doesn't fit its images")]
+    #[error("the terminals in the dump manifest do not match the CRIU images")]
     Misfit,
 }
 
-/// The terminals of one restore.
+/// Restores a container's controlling terminals in response to CRIU's notifications.
 pub struct Restoring {
     terminals: Vec<Terminal>,
     following: Option<Following>,
 }
 
-/// Finds the terminals of a container that CRIU has just dumped, and adds to the images what they lack.
+/// Returns the terminals of a container that CRIU has just dumped, and adds the missing terminal information
+/// to the images.
 pub fn note(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
     if !images::have_terminals(images) {
         return Ok(Vec::new());
@@ -110,7 +114,7 @@ impl Restoring {
         Self { terminals, following: None }
     }
 
-    /// Does what is due at one of CRIU's events. Nothing is traced any more after `post-restore`.
+    /// Runs the terminal restore step for a CRIU event. All tracing has ended after `post-restore`.
     pub fn on(&mut self, event: &Event, init: Option<i32>, cgroups: &[PathBuf]) -> Result<(), TerminalError> {
         let controls = self.terminals.iter().any(|terminal| terminal.session.is_some());
         if let Some(init) = init.filter(|_| controls && *event == Event::PostSetupNamespaces) {
@@ -120,7 +124,7 @@ impl Restoring {
         let slaves = following.end()?;
         let freezer = cgroups.iter().find_map(|dir| Freezer::at(dir).ok());
         let freezer =
-            freezer.ok_or_else(|| TerminalError::Look(io::Error::other("the cgroups have no freezer")))?;
+            freezer.ok_or_else(|| TerminalError::Look(io::Error::other("the container's cgroups have no freezer")))?;
         self.correct(&look(freezer.pids()?, |pid| Process::read(pid, &[]))?, &slaves)
     }
 
@@ -138,7 +142,7 @@ impl Restoring {
     }
 }
 
-/// Reads the processes. One that has ended meanwhile is left out.
+/// Reads the terminal state of each process, skipping processes that have exited.
 fn look(pids: Vec<i32>, read: fn(i32) -> io::Result<Process>) -> Result<Vec<Process>, TerminalError> {
     let has_ended = |cause: &io::Error| matches!(cause.raw_os_error(), Some(libc::ENOENT | libc::ESRCH));
     let living = pids.into_iter().map(read).filter(|read| !read.as_ref().is_err_and(has_ended));

@@ -1,9 +1,10 @@
 //! Freezes a container at a moment when none of its threads is in vfork(2).
 //!
-//! `posix_spawn`, and with it most ways to start a program, lends the parent's memory to the child until the child calls
-//! execve(2). The parent waits for that, and CRIU can't stop a thread that waits so. A container that starts programs all the time
-//! may never be without such a thread. Therefore each such parent is told by ptrace(2) to stop when its wait is over, and the
-//! container runs for another moment. A stopped parent starts no further child.
+//! `posix_spawn`, and so most ways of spawning a process, shares the parent's memory with the child until the
+//! child calls execve(2). The parent blocks until then, and CRIU cannot stop a thread blocked that way. A
+//! container that spawns processes constantly may always have such a thread. So each vfork parent is
+//! interrupted with ptrace(2), which stops it once its wait ends, and the container is thawed briefly. A
+//! stopped parent spawns no more children.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -18,18 +19,20 @@ use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use checkpoint_process::sys::ptrace::{interrupt, seize};
 use checkpoint_process::traced::wait_untraced;
 
-/// How long children may take to become their programs. After that the container is frozen as it is.
+/// Timeout for vfork children to call execve(2). After it expires, the container is left frozen as it is.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long the container runs between two looks.
+/// How long the container is thawed between checks for vfork parents.
 const RUN_TIME: Duration = Duration::from_millis(2);
 
-/// Freezes a container for a dump. A container that is frozen already isn't thawed.
+/// Freezes a container for a dump, waiting for pending vfork(2) calls to finish. An already frozen container
+/// is never thawed.
 pub fn freeze(freezer: &Freezer) -> Result<(), Refused> {
     let failed = |error: FreezerError| refusal(&error);
     if freezer.is_frozen().map_err(failed)? || freeze_and_look(freezer).map_err(failed)?.is_empty() {
         return Ok(());
     }
-    // The kernel lets the parents go when the thread ends that traces them, also if this process is killed.
+    // The kernel detaches from the vfork parents when the tracer thread exits, even if this process is
+    // killed.
     let passed = thread::scope(|scope| scope.spawn(|| let_children_pass(freezer)).join());
     passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
     wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))
@@ -43,7 +46,7 @@ fn let_children_pass(freezer: &Freezer) -> Result<(), FreezerError> {
             return Ok(());
         }
         for parent in parents {
-            // This fails for a thread that an earlier turn has seized.
+            // Fails for a thread that an earlier iteration already seized.
             let _seized = seize(parent).and_then(|()| interrupt(parent));
         }
         freezer.thaw()?;
@@ -51,20 +54,20 @@ fn let_children_pass(freezer: &Freezer) -> Result<(), FreezerError> {
     }
 }
 
-/// Freezes the container, and returns the threads that wait in vfork.
+/// Freezes the container and returns the threads that are blocked in vfork(2).
 fn freeze_and_look(freezer: &Freezer) -> Result<Vec<i32>, FreezerError> {
     freezer.freeze(FREEZE_TIMEOUT)?;
     Ok(calls(&sharing(&freezer.pids()?)).iter().map(|call| call.thread.tid).collect())
 }
 
-/// A call of vfork that hasn't returned yet.
+/// A vfork(2) call that has not returned yet.
 struct Call {
-    /// The thread of the parent that waits.
+    /// The blocked parent thread.
     thread: Task,
     child: i32,
 }
 
-/// The calls that may be under way among processes that share memory.
+/// Returns the vfork(2) calls that may be in progress among processes that share an address space.
 fn calls(sharing: &BTreeSet<i32>) -> Vec<Call> {
     let threads = sharing.iter().filter_map(|pid| Process::new(*pid).ok()?.tasks().ok()).flatten().flatten();
     let calls = threads.filter_map(|thread| {
@@ -75,12 +78,13 @@ fn calls(sharing: &BTreeSet<i32>) -> Vec<Call> {
     calls.collect()
 }
 
-/// The running processes that share their memory with another one, and not just for a call of vfork.
+/// Returns the running processes that share their address space with another process, other than temporarily
+/// for vfork(2).
 pub fn sharing_for_good(pids: &[i32]) -> BTreeSet<i32> {
     let all = sharing(pids);
     let waits = |call: &&Call| call.thread.stat().is_ok_and(|stat| stat.state == 'D');
     let passing = calls(&all).iter().filter(waits).flat_map(|call| [call.thread.pid, call.child]).collect();
-    // A call may have returned in between.
+    // Check again, because a vfork call may have returned in the meantime.
     sharing(&all.difference(&passing).copied().collect::<Vec<_>>())
 }
 
@@ -92,11 +96,11 @@ mod tests {
 
     use super::*;
 
-    /// Debian's shell starts programs by vfork.
+    /// A script that spawns processes constantly. Debian's shell (dash) uses vfork.
     const SPAWNS: &str =
         "echo $$ >cgroup.procs; for n in 1 2 3 4; do while /bin/true; do :; done & done; wait";
 
-    /// In how many of thirty freezes a thread is in vfork.
+    /// Counts how many of 30 freezes catch a thread in vfork.
     fn bad_moments(freezer: &Freezer, freeze: impl Fn()) -> usize {
         let is_bad = |_: &u32| {
             freezer.thaw().unwrap();
@@ -116,14 +120,15 @@ mod tests {
             let freezer = Freezer::at(&dir).unwrap();
             let mut shell = Command::new("dash").args(["-c", SPAWNS]).current_dir(&dir).spawn().unwrap();
             let ours = bad_moments(&freezer, || freeze(&freezer).unwrap());
-            // Parents that had been left stopped would have no bad moments here.
+            // Also checks that the parents were resumed: if they were still stopped, this count would be
+            // zero.
             let plain = bad_moments(&freezer, || freezer.freeze(FREEZE_TIMEOUT).unwrap());
             freezer.kill_all().unwrap();
             shell.wait().unwrap();
             while fs::remove_dir(&dir).is_err() {
                 thread::sleep(RUN_TIME);
             }
-            // On a busy machine a child may miss its time.
+            // On a busy machine, a child may not exec within the timeout.
             assert!(ours * 4 < plain, "{}: {ours} and {plain}", top.display());
         }
     }

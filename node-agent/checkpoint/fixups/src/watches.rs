@@ -1,9 +1,9 @@
-//! Finds the paths of the files that a container watches by inotify(7).
+//! Resolves the paths of the files that a container watches with inotify(7).
 //!
-//! The kernel knows a watched file by device and inode, which mean nothing on another machine. CRIU needs the file's path,
-//! and can't find it by itself on an overlay, which has no file handles (`man 2 open_by_handle_at`). So this module looks
-//! for the file while the container still runs, and tells CRIU where it is. CRIU compares device and inode once more. If a
-//! file isn't found here, CRIU reports it.
+//! The kernel identifies a watched file by device and inode, which are meaningless on another machine. CRIU
+//! needs the path and cannot resolve it on overlayfs, which has no file handles (open_by_handle_at(2)). So
+//! this module searches for the file while the container is still running and passes the path to CRIU, which
+//! rechecks the device and inode. If a file is not found here, CRIU reports the error.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
@@ -16,14 +16,14 @@ use rustix::fs::{
 
 use checkpoint_process::freezer::Freezer;
 
-/// How many bytes the paths of the directories that are still to be searched may have together. A container can have any
-/// number of directories.
+/// Maximum total size of the directory paths queued for searching. Bounds memory use, because a container can
+/// have any number of directories.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
-/// A file's device and inode, as the kernel writes them.
+/// A file's device and inode numbers, in the kernel's `fdinfo` encoding.
 type Inode = (u64, u64);
 
-/// The paths of all files that the container's processes watch, as paths inside the container.
+/// Returns the in-container paths of all files that the container's processes watch.
 pub fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
     let pids = freezer.pids().unwrap_or_default();
     let watched = distinct(pids.into_iter().flat_map(watched_by));
@@ -34,10 +34,10 @@ pub fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
     directory(CWD, &root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
 }
 
-/// The devices on which these processes watch files, as stat(2) numbers them.
+/// Returns the devices, in stat(2) encoding, on which the given processes watch files.
 ///
-/// While a file system is being frozen or thawed, the kernel leaves the file handles out of its watches in `fdinfo`
-/// (`show_mark_fhandle` can't get the superblock's lock), and CRIU fails to parse them. So don't do that during a dump.
+/// Do not freeze or thaw these filesystems during a dump: the kernel then omits the file handles from the
+/// watches in `fdinfo` (`show_mark_fhandle` cannot take the superblock lock), and CRIU fails to parse them.
 #[must_use]
 pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
     let devices =
@@ -45,7 +45,7 @@ pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
     devices.map(|device| makedev(device >> 20, device & 0xf_ffff)).collect()
 }
 
-/// The files that one process watches.
+/// Returns the files that one process watches.
 fn watched_by(pid: i32) -> BTreeSet<Inode> {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let fds = fs::read_dir(base.join("fd")).into_iter().flatten().flatten();
@@ -55,7 +55,8 @@ fn watched_by(pid: i32) -> BTreeSet<Inode> {
     distinct(lists.flat_map(|list| list.lines().filter_map(inode).collect::<Vec<_>>()))
 }
 
-/// Every duplicate of a descriptor lists all watches again. `collect` would keep all of these before it drops the repeated ones.
+/// Deduplicates inodes incrementally. Every duplicate of an inotify descriptor lists all watches again, and
+/// `collect` would buffer them all first.
 fn distinct(all: impl Iterator<Item = Inode>) -> BTreeSet<Inode> {
     let mut set = BTreeSet::new();
     set.extend(all);
@@ -72,12 +73,12 @@ pub fn inode(line: &str) -> Option<Inode> {
     Some((field("sdev")?, field("ino")?))
 }
 
-/// Opens a directory inside the container. Neither links nor other mounts are followed.
+/// Opens a directory inside the container. `resolve` controls whether symlinks and mount points are followed.
 fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::Result<OwnedFd> {
     openat2(at, path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
-/// Searches the root file system level by level until all wanted files are found.
+/// Searches the root filesystem breadth-first until all wanted files are found.
 fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
     let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let mut found = Vec::new();
@@ -85,7 +86,7 @@ fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
     let mut pending_bytes = 1;
     while let Some(dir) = next.pop_front() {
         pending_bytes -= dir.as_os_str().len();
-        // The file has been removed meanwhile, or is on another mount.
+        // Skip a directory that has since been removed or is on another mount.
         let Ok(open) = directory(root, &dir, within) else { continue };
         for name in names(&open) {
             let Ok(stat) = statat(&open, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };

@@ -1,15 +1,18 @@
-//! Checks images against what this node grants to the container, before CRIU reads them.
+//! Validates CRIU images against the container's security context on this node before CRIU reads them.
 //!
-//! CRIU runs as the node's root and believes its images. But they come from another node, or from a file that a user has imported.
-//! So the guard refuses images that ask for more than a container of this node would have if it were started here.
+//! CRIU runs as root on the node and trusts its images, but they come from another node or from a file that a
+//! user imported. Validation rejects images that request more privileges than the container would get if it
+//! were started on this node.
 //!
-//! A task may have been started on another kernel, or before a rolling upgrade, and then lacks some of this node's
-//! restrictions. The guard can't tell such a task from a forged one. It writes the restrictions into the images, see [`Tightened`].
+//! A task started on another kernel, or before a rolling upgrade, may lack some of this node's restrictions.
+//! Such a task is indistinguishable from a forged one, so validation adds the restrictions to the images (see
+//! [`Tightened`]).
 //!
-//! Some things need no check. A restored process sets its own priority, `oom_score_adj` and security label, and all limits but that
-//! of open files. It does so inside of its user namespace, where the kernel allows no more than the shim has passed on.
+//! Some attributes need no check. A restored process sets its own priority, `oom_score_adj`, security label
+//! and all rlimits except `RLIMIT_NOFILE`. It does so inside its user namespace, where the kernel allows no
+//! more than it inherited from the shim.
 //!
-//! The guard doesn't find mistakes in CRIU's own code. `docs/security.md` says what follows from that.
+//! Validation does not protect against bugs in CRIU itself. See `docs/security.md` for the consequences.
 
 mod files;
 mod images;
@@ -33,38 +36,34 @@ use crate::spec::RestoreSpec;
 use checkpoint_fixups::locks::HeldLock;
 use images::Images;
 
-/// A restriction of this node that the images lacked, and that the guard has added.
+/// A restriction of this node that was missing from the CRIU images and that image validation added.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error)]
 pub enum Tightened {
     /// The processes keep their seccomp filters, and get this node's as well.
-    #[error("it gets this node's seccomp filter in addition to its own")]
+    #[error("this node's seccomp filter is added to the container's existing filters")]
     Filter,
-    /// A mount now hides this path, or makes it read-only.
-    #[error("{0} becomes hidden or read-only")]
+    /// A mount was added to mask this path or make it read-only.
+    #[error("{0} is masked or made read-only")]
     Covered(PathBuf),
 }
 
-/// Why images must not be restored.
+/// The reason CRIU images failed validation and must not be restored.
 #[derive(Debug, Error)]
 pub enum GuardError {
-    /// The images ask for something that this node doesn't grant. The text says what.
+    /// The images request something that this node does not allow, as described by the message.
     #[error("{0}")]
     Forbidden(String),
-    /// An image isn't what CRIU writes.
-    #[error("an image is not as CRIU 4 writes it")]
+    #[error("image is not in CRIU 4 format")]
     Malformed(#[from] wire::Malformed),
-    /// A file can't be read or written.
-    #[error("use {path:?}")]
+    #[error("failed to access {path:?}")]
     Io {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
-/// Returns [`GuardError::Forbidden`] with a formatted text, unless the condition holds.
+/// Returns [`GuardError::Forbidden`] with a formatted message unless the condition holds.
 macro_rules! require {
     ($condition:expr, $($text:tt)+) => {
         match $condition {
@@ -75,8 +74,8 @@ macro_rules! require {
 }
 use require;
 
-/// Checks the images, and adds the restrictions that they lack. All mounts of `spec` must be in their places, with their files.
-/// Safe to repeat.
+/// Validates the CRIU images and adds any restrictions they lack. All mounts in `spec` must already be
+/// mounted and populated. Idempotent.
 pub fn admit(
     spec: &RestoreSpec,
     grant: &Grant,
@@ -96,10 +95,11 @@ pub fn admit(
     images.finish()
 }
 
-/// The locks come from the checkpoint's description, and the shim calculates with their numbers.
+/// Validates the descriptor and range of a file lock. Locks come from the untrusted dump manifest, and the
+/// shim does arithmetic on them.
 fn check_lock(&HeldLock { process, fd, lock }: &HeldLock) -> Result<(), GuardError> {
     let last = lock.last.unwrap_or(lock.start);
     let is_possible = fd >= 0 && lock.start <= last && i64::try_from(last).is_ok();
-    require!(is_possible, "process {process} has a file lock that can't exist");
+    require!(is_possible, "process {process} has a file lock with an invalid descriptor or range");
     Ok(())
 }

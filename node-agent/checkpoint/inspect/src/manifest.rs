@@ -1,4 +1,4 @@
-//! The description of a checkpoint. It lies beside CRIU's images, and tells a restore what it must provide.
+//! The dump manifest (`dray.json`). It is stored with CRIU's images and lists what a restore must provide.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,79 +10,66 @@ use thiserror::Error;
 use checkpoint_fixups::locks::HeldLock;
 use checkpoint_fixups::terminals::Terminal;
 
-/// The name of the checksums within the directory of the images. CRIU ignores the file. The target reads at most
+/// Name of the checksum file in the CRIU image directory. CRIU ignores the file. The target reads at most
 /// [`bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5 TiB of memory.
 pub(crate) const CONTENTS_FILE: &str = "dray-contents.json";
 
-/// The snapshot's name within the directory of the images. CRIU ignores the file.
+/// Name of the snapshot file in the CRIU image directory. CRIU ignores the file.
 pub(crate) const SNAPSHOT_FILE: &str = "dray-snapshot.json";
 
-/// The file's name within the directory of the images. CRIU ignores the file.
+/// File name of the dump manifest in the image directory. CRIU ignores the file.
 const NAME: &str = "dray.json";
 
-/// The version of the description that this version of Dray writes and reads.
+/// The dump manifest format version that this build writes and reads.
 const FORMAT: u32 = 1;
 
-/// The inodes of the pipes that are standard input, output and error. None where there is no pipe.
+/// Inode numbers of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
 pub type StdioPipes = [Option<u64>; 3];
 
-/// The name by which CRIU knows a pid namespace that belongs to another container.
+/// CRIU's external resource key for a PID namespace that belongs to another container.
 pub const SHARED_PIDS_KEY: &str = "shared-pids";
 
-/// A checkpoint's description.
+/// Metadata stored with CRIU's images: the resources that a restore must provide or reacquire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     format: u32,
-    /// The inodes of the container's standard pipes.
+    /// Inode numbers of the container's stdio pipes.
     pub stdio: StdioPipes,
     /// The mount points that the restore must provide, as paths inside the container.
     pub mounts: BTreeSet<PathBuf>,
     /// The file locks that the container's processes held.
     pub locks: Vec<HeldLock>,
-    /// The container's terminals.
     pub terminals: Vec<Terminal>,
 }
 
-/// Why a description can't be written, read or used.
+/// An error writing, reading or applying a dump manifest.
 #[derive(Debug, Error)]
 pub enum ManifestError {
-    /// The file can't be written.
-    #[error("write {path}")]
+    #[error("failed to write {path}")]
     Write {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The file can't be read.
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The file is not a description.
-    #[error("{path} does not describe a checkpoint")]
+    #[error("failed to parse dump manifest {path}")]
     Parse {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: serde_json::Error,
     },
-    /// The description was written by a version of Dray that uses another format.
-    #[error("{path} has format {found}, this version reads {FORMAT}")]
+    /// The manifest was written by a Dray version that uses a different format.
+    #[error("dump manifest {path} has unsupported format version {found} (expected {FORMAT})")]
     Format {
-        /// The file.
         path: PathBuf,
-        /// The format that the file has.
         found: u32,
     },
-    /// The restore doesn't provide one of the mounts.
-    #[error("the checkpoint needs a mount at {path}, which the restore doesn't provide")]
+    #[error("the checkpoint requires a mount at {path}, which the restored container does not have")]
     MountMissing {
         /// The mount point inside the container.
         path: PathBuf,
@@ -90,16 +77,12 @@ pub enum ManifestError {
 }
 
 impl Manifest {
-    /// Makes a description.
     #[must_use]
     pub fn new(stdio: StdioPipes, mounts: impl IntoIterator<Item = PathBuf>, locks: Vec<HeldLock>) -> Self {
         Self { format: FORMAT, stdio, mounts: mounts.into_iter().collect(), locks, terminals: Vec::new() }
     }
 
-    /// Writes the description beside the images.
-    ///
-    /// # Errors
-    /// When the file can't be written.
+    /// Writes the manifest to the image directory.
     pub fn write(&self, images: &Path) -> Result<(), ManifestError> {
         let path = images.join(NAME);
         let failed = |cause: io::Error| ManifestError::Write { path: path.clone(), cause };
@@ -107,10 +90,8 @@ impl Manifest {
         fs::write(&path, text).map_err(failed)
     }
 
-    /// Reads the description of the images in a directory.
-    ///
-    /// # Errors
-    /// When there is no description, or this version of Dray can't use it.
+    /// Reads the manifest from an image directory. Fails if it is missing, malformed or has an unsupported
+    /// format version.
     pub fn read(images: &Path) -> Result<Self, ManifestError> {
         let path = images.join(NAME);
         let text = fs::read(&path).map_err(|cause| ManifestError::Read { path: path.clone(), cause })?;
@@ -122,10 +103,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks that `provided` has all mount points that the container needs.
-    ///
-    /// # Errors
-    /// When one is missing. The error names it.
+    /// Checks that `provided` contains every mount point that the dumped container needs.
     pub fn check_mounts<'a>(
         &self,
         provided: impl IntoIterator<Item = &'a Path>,
@@ -138,11 +116,8 @@ impl Manifest {
     }
 }
 
-/// The pipes that are standard input, output and error of process `pid` at this moment. A program may have closed or
-/// replaced them: the shim, which made the pipes, knows better.
-///
-/// # Errors
-/// When the process can't be looked at.
+/// Returns the pipes that are currently the stdin, stdout and stderr of process `pid`. The application may
+/// have closed or replaced them, so the shim, which created the pipes, is the more reliable source.
 pub fn stdio_pipes(pid: i32) -> io::Result<StdioPipes> {
     let mut pipes = StdioPipes::default();
     for (fd, pipe) in pipes.iter_mut().enumerate() {
@@ -157,8 +132,8 @@ pub fn stdio_pipes(pid: i32) -> io::Result<StdioPipes> {
     Ok(pipes)
 }
 
-/// The name by which CRIU knows a mount in a dump and in the restore. It is the path without characters that CRIU would
-/// interpret.
+/// Returns the key that identifies an external mount to CRIU in both dump and restore: the path, with
+/// characters that CRIU would interpret escaped.
 pub fn mount_key(path: &Path) -> String {
     let mut key = String::from("mount");
     for byte in path.as_os_str().as_encoded_bytes() {

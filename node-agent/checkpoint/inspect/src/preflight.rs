@@ -1,14 +1,15 @@
-//! Finds out what would make a move fail, while the container still runs.
+//! Preflight checks: detects what would make a migration fail, while the container is still running.
 //!
-//! [`inspect`] gathers facts from the kernel, and judges them. It can't find everything: a program may do something else a
-//! moment later, and CRIU has the last word. But what it finds is certain: a container with a [`Blocker`] can't be moved
-//! now. A blocker tells the user what is in the way, in which process, and what to do about it.
+//! [`inspect`] collects facts from the kernel and evaluates them. The checks are incomplete: an application
+//! can change state a moment later, and CRIU may still refuse the dump. But they have no false positives: a
+//! container with a [`Blocker`] can't be migrated right now. Each blocker names the problem, the affected
+//! process and a remedy.
 //!
-//! - [`Report`], [`Blocker`]: what it says, as a value
-//! - [`glance`], [`confirm`], [`inspect_frozen`]: what has come about while the container was copied
-//! - [`Needs`], [`Offer`]: what the target must have
-//! - [`cpu`]: what programs may rely on of the processor
-//! - [`diag`]: connections that nobody has accepted, also to be looked for once the container is frozen
+//! - [`Report`], [`Blocker`]: the result of the checks
+//! - [`glance`], [`confirm`], [`inspect_frozen`]: rechecks for blockers that appeared during pre-copy
+//! - [`Needs`], [`Offer`]: what the container requires and what the target node has available
+//! - [`cpu`]: the CPU features that applications may depend on
+//! - [`diag`]: unaccepted connections, which must be checked again once the container is frozen
 
 pub mod cpu;
 mod database;
@@ -38,35 +39,34 @@ pub use report::{Blocker, Condition, Name, Object, Report, Resource};
 pub use several::{are_connected, open_twice};
 pub use target::{Needs, Offer, free_bytes};
 
-/// How often an obstacle has to be seen to be reported.
+/// Number of consecutive scans that must find a blocker before it is reported.
 const LOOKS: u32 = 4;
-/// The pause between two looks.
+/// Delay between consecutive scans.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a container could not be inspected.
+/// An error that prevented a container from being inspected.
 #[derive(Debug, Error)]
 pub enum PreflightError {
-    /// The container's processes can't be listed.
-    #[error("list the container's processes")]
+    #[error("failed to list the container's processes")]
     List(#[from] FreezerError),
-    /// The container's init has ended, or can't be looked at.
-    #[error("look at the container's init {init}")]
+    /// The container's init process has exited or can't be inspected.
+    #[error("failed to inspect the container with init process {init}")]
     Init {
-        /// The init.
+        /// Host PID of the init process.
         init: i32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
-/// Inspects a container. `mounts` are the mount points that a restore will provide, as paths inside the container.
+/// Runs the full preflight checks on a container. `mounts` are the mount points that a restore will provide,
+/// as paths inside the container.
 ///
-/// Obstacles that last only for a moment aren't reported: a connection may have been seen before its other end was there,
-/// or a process may have been about to end. To tell them apart takes up to a tenth of a second.
+/// Transient blockers, such as a connection whose peer isn't visible yet or a process that is about to exit,
+/// aren't reported. Filtering them out takes up to 100 ms.
 ///
 /// # Errors
-/// When the container has ended, or can't be looked at.
+/// Fails if the container has exited or can't be inspected.
 pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
     lasting(|| {
         if let Some(report) = without_main_thread(freezer)? {
@@ -78,11 +78,11 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Repor
     })
 }
 
-/// Takes one quick look at a container that is about to be frozen. The look leaves out the size of the memory, the locks of
-/// others, and waiting connections. An obstacle that it finds may be gone in a moment: see [`confirm`].
+/// Runs a single quick scan of a container that is about to be frozen, skipping memory usage, file locks held
+/// by outside processes and pending connections. The blockers found may be transient: see [`confirm`].
 ///
 /// # Errors
-/// When the container has ended, or can't be looked at.
+/// Fails if the container has exited or can't be inspected.
 pub fn glance(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
     without_main_thread(freezer)?.map_or_else(|| Ok(report(&gather(init, freezer)?, mounts)), Ok)
 }
@@ -92,15 +92,15 @@ fn without_main_thread(freezer: &Freezer) -> Result<Option<Report>, PreflightErr
     Ok(found.map(|blocker| Report { blockers: vec![blocker], ..Report::default() }))
 }
 
-/// Repeats [`glance`], and reports the obstacles that last.
+/// Repeats [`glance`] and reports only the blockers that persist.
 ///
 /// # Errors
-/// When the container has ended, or can't be looked at.
+/// Fails if the container has exited or can't be inspected.
 pub fn confirm(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Report, PreflightError> {
     lasting(|| glance(init, freezer, mounts))
 }
 
-/// Looks several times, and reports only the obstacles that every look has found.
+/// Scans repeatedly and reports only the blockers that every scan found.
 fn lasting(look: impl Fn() -> Result<Report, PreflightError>) -> Result<Report, PreflightError> {
     let mut report = look()?;
     for _look in 1..LOOKS {
@@ -148,7 +148,7 @@ fn gather(init: i32, freezer: &Freezer) -> Result<Facts, PreflightError> {
     let pids = freezer.pids()?;
     let mut budget = facts::Budget::default();
     let first = facts::process(init, &mut budget).map_err(failed)?;
-    // A process that has ended meanwhile is no obstacle.
+    // Skip processes that have exited since they were listed.
     let process =
         |pid: &i32| if *pid == init { Some(first.clone()) } else { facts::process(*pid, &mut budget).ok() };
     let processes = pids.iter().filter_map(process).collect();
@@ -168,7 +168,7 @@ fn gather(init: i32, freezer: &Freezer) -> Result<Facts, PreflightError> {
     })
 }
 
-/// Adds the facts that [`glance`] leaves out.
+/// Adds the expensive facts that [`glance`] skips.
 fn add_slow_facts(facts: &mut Facts, freezer: &Freezer) -> io::Result<()> {
     let init = facts.init.pid;
     facts.locks = facts::locks()?;
@@ -181,8 +181,8 @@ fn add_slow_facts(facts: &mut Facts, freezer: &Freezer) -> io::Result<()> {
     Ok(())
 }
 
-/// The listening sockets at which the same connections wait at every look. A busy program always has some connections
-/// waiting.
+/// Returns the listeners whose accept queue holds the same connections in every scan. A single scan isn't
+/// enough, because a busy server always has some connections queued.
 fn still_waiting(init: i32, mut waiting: Vec<Waiting>) -> io::Result<Vec<Waiting>> {
     if waiting.is_empty() {
         return Ok(waiting);

@@ -7,40 +7,41 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// How many bytes a deleted file that is still open may have, for CRIU to carry it in the images.
+/// Maximum size of a deleted but still open file (a ghost file) that CRIU stores in the images.
 pub const GHOST_BYTES: u32 = 256 << 20;
 
 /// Which container to dump, and where to put the images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DumpSpec {
-    /// The process id of the container's init on this machine.
+    /// Host PID of the container's init process.
     pub init: i32,
     /// The freezer of the container's cgroup.
     pub freezer: Freezer,
-    /// An empty directory for the images, best on a tmpfs.
+    /// An empty directory for the CRIU images, preferably on a tmpfs.
     pub images: PathBuf,
     /// The directory for CRIU's log.
     pub logs: PathBuf,
     /// The mount points that the restore will provide, as paths inside the container.
     pub mounts: Vec<PathBuf>,
-    /// The inodes of the standard pipes that the shim holds.
+    /// Inode numbers of the stdio pipes that the shim holds.
     pub stdio: StdioPipes,
     /// How much CRIU logs.
     pub log_level: LogLevel,
-    /// What the container shares with the main container of its task. `None` if it is the main container.
+    /// The namespaces that the container shares with its task's main container. `None` for the main container
+    /// itself.
     pub shares: Option<Shares>,
-    /// Whether checksums of all memory go with the images. The restore then compares them.
+    /// Whether to store checksums of all memory with the images, for the restore to verify.
     pub checksums: bool,
 }
 
-/// How much CRIU logs.
+/// The verbosity of CRIU's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogLevel {
     /// CRIU logs warnings and errors.
     #[default]
     Errors,
-    /// CRIU logs everything, which makes it slow. This is for finding out why something failed.
+    /// CRIU logs everything, which slows it down. Intended for debugging.
     Everything,
 }
 
@@ -53,91 +54,92 @@ impl LogLevel {
     }
 }
 
-/// Which images to restore, and what the container gets.
+/// The images to restore and the environment of the restored container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreSpec {
     /// The directory of the images.
     pub images: PathBuf,
     /// The directory for CRIU's log.
     pub logs: PathBuf,
-    /// The mount point that becomes the container's root. It must be mounted like the root of the dumped container, in the
-    /// caller's mount namespace. CRIU sees the directory above it, too.
+    /// The mount point that becomes the container's root. It must be mounted in the caller's mount namespace
+    /// the same way as the dumped container's root. CRIU can also access its parent directory.
     pub root: PathBuf,
-    /// The mounts that the dumped container had from outside.
+    /// Host sources for the dumped container's external mounts.
     pub mounts: Vec<MountSource>,
-    /// The container's cgroups, one directory for each hierarchy.
+    /// The container's cgroup directories, one per hierarchy.
     pub cgroups: Vec<PathBuf>,
-    /// What the container may have. Images that ask for more are refused. `None` believes the images, which is safe only
-    /// for images that have never left this machine.
+    /// The privileges that the container may have; images that request more are rejected. `None` skips image
+    /// validation, which is safe only for images that never left this machine.
     pub grant: Option<Grant>,
     /// How much CRIU logs.
     pub log_level: LogLevel,
-    /// What happens to TCP connections that were open.
     pub connections: Connections,
     /// How much of the restored container is verified.
     pub verify: Verify,
-    /// What the container shares with the main container of its task, see [`Prepared::beside`].
+    /// The namespaces shared with the task's main container. See [`Prepared::beside`].
     pub shares: Option<Shares>,
 }
 
-/// A mount that the container gets from outside.
+/// An external mount of a restored container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountSource {
     /// The mount point inside the container.
     pub path: PathBuf,
-    /// The mount point on this machine. **It must have the wanted flags already**: CRIU binds it, and doesn't always set
-    /// the flags that the dumped mount had.
+    /// The mount point on the host. **It must already have the desired mount flags**: CRIU bind-mounts it and
+    /// does not always reapply the flags of the dumped mount.
     pub source: PathBuf,
 }
 
-/// What happens to TCP connections that were open when the container was dumped.
+/// How a restore handles TCP connections that were open when the container was dumped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Connections {
-    /// The connections go on, because nobody has used them since the dump.
+    /// Resume the connections, which have been idle since the dump.
     #[default]
     Keep,
-    /// The connections are closed, because their other ends have gone on without the container.
+    /// Close the connections, because their peers have continued without the container.
     Close,
 }
 
-/// How much of a restored container is verified.
+/// How thoroughly a restored container is verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verify {
-    /// The container must be as it was, and within its sandbox.
+    /// The container must match the source's snapshot and be confined to its sandbox.
     #[default]
     Everything,
-    /// The container must be within its sandbox. What CRIU loses is carried, but nothing is compared.
+    /// The container must be confined to its sandbox. State that CRIU loses is reapplied, but nothing is
+    /// compared.
     Security,
-    /// For tests: everything is compared, and nothing is carried.
+    /// For tests: everything is compared, but state that CRIU loses isn't reapplied.
     WithoutCarrying,
 }
 
-/// What this node grants to a container, beside the mounts of its [`RestoreSpec`]. Nothing of it may come from the source.
+/// The privileges that this node allows a restored container, in addition to the mounts in its
+/// [`RestoreSpec`]. Must never be derived from data sent by the source node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The lines of `uid_map` and `gid_map`: the first id in the container, the first on the node, and how many.
+    /// The lines of `uid_map` and `gid_map`: first container ID, first host ID and count.
     pub ids: Vec<[u32; 3]>,
-    /// The capabilities that a process may have, one bit for each.
+    /// Bitmask of the capabilities that a process may have.
     pub capabilities: u64,
-    /// Whether every process must have the flag no-new-privileges.
+    /// Whether every process must have the `no_new_privs` flag.
     pub no_new_privileges: bool,
-    /// The seccomp programs that every thread must have, as the kernel takes them.
+    /// The seccomp filters that every thread must have, as raw BPF programs.
     pub filters: Vec<Vec<u8>>,
-    /// The highest hard limit of open files.
+    /// Maximum hard limit for open files (`RLIMIT_NOFILE`).
     pub open_files: u64,
     /// Whether the root file system must be read-only.
     pub read_only_root: bool,
-    /// The file systems that CRIU mounts anew, by their mount points.
+    /// The kernel filesystems of which CRIU mounts a fresh instance, keyed by mount point.
     pub kernel_mounts: BTreeMap<PathBuf, KernelMount>,
-    /// The paths in these file systems that must be read-only.
+    /// The paths in `kernel_mounts` that must be read-only.
     pub read_only_paths: BTreeSet<PathBuf>,
-    /// Those mounts of the [`RestoreSpec`] that hide something, and so must not be left out.
+    /// Mount points in the [`RestoreSpec`] that mask a path and therefore must not be omitted.
     pub masked_paths: BTreeSet<PathBuf>,
 }
 
-/// A file system that shows one of the container's namespaces.
+/// A kernel filesystem that exposes one of the container's namespaces, such as `/proc`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelMount {
     /// The type of the file system: `proc`, `sysfs`, `devpts` or `mqueue`.

@@ -1,15 +1,17 @@
-//! Compares a restored container with the frozen one, and carries what CRIU doesn't.
+//! Post-restore verification: compares a restored container with the frozen original, and reapplies the state
+//! that CRIU loses.
 //!
 //! ```text
-//! source: CRIU has stopped all threads ─► look ─► the snapshot goes with the images
-//! target: CRIU is done, the container is frozen ─► carry ─► look ─► compare ─┬─ the same: it may run
-//!                                                                            └─ different: the restore fails
+//! source:  CRIU stops all threads ─► inspect ─► snapshot is sent with the CRIU images
+//! target:  CRIU is done, container frozen ─► reapply ─► inspect ─► compare ─┬─ equal: container may run
+//!                                                                           └─ different: restore fails
 //! ```
 //!
-//! Both looks ask the kernel, and never CRIU or its images. [`Row`] lists what is compared.
+//! Both inspections query the kernel, never CRIU or its images. [`Row`] lists what is compared.
 //!
-//! A snapshot is another node's word. So `carry` acts only within the container, and without the node's privileges.
-//! `confined` checks the restored container against this node's own grant, whatever the snapshot says.
+//! A snapshot is untrusted input from another node. State is therefore reapplied only inside the container
+//! and without host privileges, and the restored container is checked against this node's own security
+//! context regardless of the snapshot.
 
 mod carry;
 mod confined;
@@ -45,36 +47,36 @@ use look::Look;
 use snapshot::{Difference, Snapshot};
 pub use table::{Row, markdown};
 
-/// How many differences an error names.
+/// Maximum number of differences that an error message describes in detail.
 const NAMED_DIFFERENCES_MAX: usize = 3;
 
-/// Why a container isn't known to be as it was.
+/// The reason why a restored container couldn't be verified.
 #[derive(Debug, Error)]
 pub enum VerifyError {
-    /// The kernel doesn't tell something.
-    #[error("look at the container")]
+    /// The container's state couldn't be read from the kernel.
+    #[error("failed to inspect the container")]
     Look(#[source] io::Error),
-    /// The snapshot can't be written or read.
-    #[error("use the snapshot of the frozen container")]
+    #[error("failed to read or write the verification snapshot of the frozen container")]
     Snapshot(#[source] io::Error),
-    /// Something that CRIU has lost can't be given back, and the container must not run without it.
-    #[error("give the container back what CRIU doesn't carry")]
+    /// Essential state that CRIU lost couldn't be reapplied, so the container must not run.
+    #[error("failed to reapply container state that CRIU does not restore")]
     Carry(#[source] io::Error),
-    /// The restored container has more than this node grants.
+    /// The restored container has privileges beyond its security context on this node.
     #[error("the restored task is outside of its sandbox: {0}")]
     Unconfined(String),
     /// The restored container differs from the frozen one.
-    #[error("the move would change the task: {0} (see \"Verified, or undone\" in docs/compatibility.md)")]
+    #[error("the migration would change the task: {0} (see \"Verified, or undone\" in docs/compatibility.md)")]
     Changed(String),
     /// The restored container's memory differs from the frozen one's.
     #[error(transparent)]
     Contents(#[from] checkpoint_process::checksums::ContentsDiffer),
 }
 
-/// The source's look at a container that is frozen, and that CRIU is seizing.
+/// The first phase of the source's inspection, which runs in the background while CRIU seizes the frozen
+/// container.
 pub struct Seizing(Meanwhile<(Container, Look)>);
 
-/// The source's look at a container that CRIU is dumping.
+/// The second phase of the source's inspection, which runs in the background while CRIU dumps the container.
 pub struct Noting(Meanwhile<Noted>);
 
 struct Noted {
@@ -83,7 +85,8 @@ struct Noted {
 }
 
 impl Seizing {
-    /// Looks at the mappings. A frozen thread may still complete the call in which it waits, but no such call changes them.
+    /// Starts inspecting the memory mappings. A frozen thread may still complete the system call it is
+    /// blocked in, but no such call changes mappings.
     pub fn begin(init: i32, freezer: Freezer) -> Self {
         Self(Meanwhile::begin(move || {
             let container = Container::find(init, &freezer, Side::Source)?;
@@ -91,14 +94,15 @@ impl Seizing {
         }))
     }
 
-    /// Notes what CRIU's dump will disturb. CRIU must have stopped all threads.
+    /// Records the state that CRIU's dump will disturb, then inspects the rest in the background. CRIU must
+    /// have stopped all threads.
     pub fn end(self, spec: &DumpSpec) -> Result<Noting, VerifyError> {
-        // A process that was ending isn't frozen, and may have gone meanwhile.
+        // An exiting process isn't frozen and may be gone by now.
         let early = self.0.end().ok().filter(|(container, _)| container.is_current(&spec.freezer));
         let again = || Self::begin(spec.init, spec.freezer.clone()).0.end();
         let (container, mut look) = early.map_or_else(again, Ok).map_err(VerifyError::Look)?;
         if spec.checksums {
-            // Before CRIU goes on: it puts code of its own into the processes.
+            // Compute checksums before CRIU continues and injects its parasite code into the processes.
             let contents = Contents::of_source(&container).map_err(VerifyError::Look)?;
             contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
         }
@@ -111,7 +115,7 @@ impl Seizing {
 }
 
 impl Noting {
-    /// Writes the snapshot beside the images.
+    /// Waits for the inspection to finish and writes the snapshot next to the CRIU images.
     pub fn end(self, images: &Path) -> Result<(), VerifyError> {
         let noted = self.0.end().map_err(VerifyError::Look)?;
         socket_files::undelete(images, &noted.linked_sockets).map_err(VerifyError::Snapshot)?;
@@ -119,14 +123,14 @@ impl Noting {
     }
 }
 
-/// The target's half: what the frozen container had, and the restored container.
+/// The target's side of verification: the source's snapshot and the restored container to check against it.
 pub struct Expected {
     had: Snapshot,
     container: Container,
     early: Option<Meanwhile<Look>>,
 }
 
-/// A snapshot that a thread reads while CRIU restores.
+/// Reads the source's snapshot on a background thread while CRIU restores.
 pub struct Reading(Meanwhile<Snapshot>);
 
 impl Reading {
@@ -135,7 +139,8 @@ impl Reading {
         Self(Meanwhile::begin(move || Snapshot::read(&file).map(carry::within_own_limits)))
     }
 
-    /// Call this at `post-restore`. It also carries what only the processes themselves can do.
+    /// Waits for the snapshot and reapplies the state that only the restored processes themselves can set.
+    /// Call this in CRIU's `post-restore` hook.
     pub fn end(self, init: i32, freezer: &Freezer, verify: Verify) -> Result<Expected, VerifyError> {
         let had = self.0.end().map_err(VerifyError::Snapshot)?;
         let container = Container::find(init, freezer, Side::Target).map_err(VerifyError::Look)?;
@@ -150,7 +155,7 @@ impl Reading {
 }
 
 impl Expected {
-    /// Begins to look at what CRIU has finished by the end of `post-restore`.
+    /// Starts a background inspection of the state that CRIU has restored by the end of `post-restore`.
     pub fn look_early(&mut self, verify: Verify) {
         if self.is_compared(verify) {
             let (container, numbers) = (self.container.clone(), look::numbers(&self.had, &self.container));
@@ -163,7 +168,8 @@ impl Expected {
         verify != Verify::Security
     }
 
-    /// Checks the sandbox, carries, and compares. CRIU must be done with the container, which must be frozen.
+    /// Checks the sandbox, reapplies lost state and compares the container with the snapshot. CRIU must have
+    /// finished, and the container must be frozen.
     pub fn verify(&mut self, spec: &RestoreSpec, tightened: &BTreeSet<Tightened>) -> Result<(), VerifyError> {
         let early = self.early.take();
         let (Self { had, container, .. }, RestoreSpec { verify, cgroups, images, .. }) = (&*self, spec);
@@ -182,7 +188,7 @@ impl Expected {
         if !self.is_compared(*verify) {
             return Ok(());
         }
-        // A restored checkpoint's connections are closed on purpose.
+        // Connections are closed deliberately when a saved checkpoint is restored.
         let is_closed = |difference: &Difference<'_>| {
             spec.connections == Connections::Close
                 && matches!(difference.row, Row::Sockets | Row::Queues | Row::SocketOptions)
@@ -201,7 +207,8 @@ impl Expected {
         if matches!(completed, Some(Ok(has)) if !had.lacking_in(&has).any(|one| is_unwanted(&one))) {
             return Ok(());
         }
-        // The early look may have seen CRIU's own mappings, or something that was carried only afterwards.
+        // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state that was
+        // reapplied later.
         let has = look::all(container).map_err(VerifyError::Look)?;
         let differences: Vec<_> = had.lacking_in(&has).filter(is_unwanted).collect();
         if differences.is_empty() {
@@ -212,7 +219,7 @@ impl Expected {
     }
 }
 
-/// Describes the first differences, and names the rows of the others.
+/// Describes the first few differences in detail and lists only the categories of the rest.
 fn summary(had: &Snapshot, differences: &[Difference<'_>], failures: &carry::Failures) -> String {
     let (first, others) = differences.split_at(differences.len().min(NAMED_DIFFERENCES_MAX));
     let describe = |difference: &Difference<'_>| match failures.get(&(difference.row, difference.subject)) {
@@ -225,7 +232,7 @@ fn summary(had: &Snapshot, differences: &[Difference<'_>], failures: &carry::Fai
     first.iter().map(describe).chain(more).collect::<Vec<_>>().join("; ")
 }
 
-/// Does beforehand what takes time once in each process.
+/// Performs the slow once-per-process initialization ahead of time.
 pub fn prepare() {
     checkpoint_process::vmas::prepare();
 }

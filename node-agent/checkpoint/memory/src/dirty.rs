@@ -1,25 +1,25 @@
-//! Finds out which pages of a container's memory are there, and which of them have changed.
+//! Dirty-page tracking: finds which pages of a container's memory are present, and which have changed.
 //!
 //! ```text
-//! running:  scan ─► send what was written ─► scan ─► ... each scan protects anew what it reports
-//! frozen:   scan ─► exactly what the target lacks
+//! running:  scan ─► send dirty pages ─► scan ─► ...   each scan write-protects the pages it reports
+//! frozen:   scan ─► exactly the pages that the target lacks
 //! ```
 //!
-//! The scans look at private anonymous memory, stacks and heaps included, and at memory that processes share without a file
-//! ([`shared`]). In a migration ([`Tracker::with_files`]), they also look at the pages that a process has
-//! written to in private mappings of files. This memory can be *carried* past CRIU ([`crate::withhold`]). CRIU carries the
-//! rest, such as huge pages.
+//! Scans cover private anonymous memory, including stacks and heaps, and anonymous shared memory
+//! ([`shared`]). In a migration ([`Tracker::with_files`]) they also cover copy-on-write pages in private file
+//! mappings. Dray transfers this memory itself and excludes it from the CRIU dump ([`crate::withhold`]). CRIU
+//! dumps the rest, such as huge pages.
 //!
-//! **A page counts as written unless it is known to be unchanged.** The kernel keeps the marks, for each mapping that was
-//! registered with it. Mappings that are new or were moved aren't registered, nor are the mappings of a process that has
-//! forked or has become another program. The scan sees that, and never has to guess what a process did.
+//! **A page counts as dirty unless it is known to be clean.** The kernel tracks writes for each registered
+//! mapping. New or remapped mappings aren't registered, nor are those of a process created by `fork` or
+//! replaced by `exec`. A scan detects unregistered mappings, so it never has to guess what a process did.
 //!
-//! If a process reads files past the page cache, a device writes to its memory, which the kernel doesn't mark. So what such
-//! a process has written lately is reported again ([`direct`]).
+//! With direct I/O, a device writes to process memory without the kernel marking the pages dirty. The
+//! recently dirtied pages of such a process are therefore checked again ([`direct`]).
 //!
-//! A process's memory is carried only if no other process has the same address space, and if its program is a 64-bit one.
-//! Else CRIU carries all of it. If a process can't be stopped for the moment that it takes to begin tracking, its memory is
-//! carried without: all of it counts as written.
+//! Dray transfers a process's memory only if the process is 64-bit and shares its address space with no other
+//! process. Otherwise CRIU dumps all of it. If a process can't be stopped briefly to start tracking, its
+//! memory is transferred untracked: every page counts as dirty.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,10 +45,7 @@ mod tracked;
 
 pub use read::{PageBatch, Read, ReadError, read_pages};
 
-/// The process ids of a container's processes on this machine, by their numbers in the container.
-///
-/// # Errors
-/// When the processes can't be listed.
+/// Maps the container PID of each process in a container to its host PID.
 pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> {
     let mut found = BTreeMap::new();
     for pid in freezer.pids()? {
@@ -63,81 +60,80 @@ pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> 
     Ok(found)
 }
 
-/// How this machine's kernel tells which pages were written.
+/// The kernel mechanism used to detect dirty pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Engine {
-    /// By asynchronous write protection (Linux 6.7).
+    /// Asynchronous userfaultfd write protection (Linux 6.7).
     WriteProtect,
-    /// By soft-dirty bits. Each scan stops a process for as long as it takes to read and clear its bits.
+    /// Soft-dirty bits. Each scan stops a process while its bits are read and cleared.
     SoftDirty,
-    /// Not at all. Each scan reports all pages.
+    /// No tracking. Each scan reports all pages as dirty.
     None,
 }
 
-/// Tracks the memory of one container. When it is dropped, nothing of it is left in the container.
+/// Tracks the dirty pages of one container. Dropping the tracker removes all tracking state from the
+/// container.
 #[derive(Debug)]
 pub struct Tracker {
     engine: Engine,
     freezer: Freezer,
-    /// Whether private pages of files are tracked.
+    /// Whether copy-on-write pages in private file mappings are tracked.
     with_files: bool,
     tracked: BTreeMap<i32, tracked::Tracked>,
-    /// The processes, as the container numbers them, that have ended since somebody has made use of a scan.
+    /// Container PIDs of the processes that have exited since the last completed scan.
     ended: Vec<u32>,
     shared: shared::Shared,
 }
 
-/// The result of a scan.
+/// The result of a dirty-page scan of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scan {
-    /// The processes whose memory is carried.
+    /// The processes whose memory Dray transfers itself, outside of CRIU.
     pub processes: Vec<ProcessScan>,
-    /// The processes of the last scan, as the container numbers them, whose memory isn't carried any more. Most of them
-    /// have ended.
+    /// Container PIDs of processes from the previous scan whose memory Dray no longer transfers, usually
+    /// because they exited.
     pub ended: Vec<u32>,
-    /// How long it took to compare shared memory. It takes as long again when the container is frozen.
+    /// Time spent comparing shared memory. The comparison takes equally long during the freeze.
     pub compared_in: Duration,
-    /// Whether the container was frozen.
+    /// Whether the container was frozen during the scan.
     is_exact: bool,
 }
 
-/// The result of a scan for one process.
+/// The result of a dirty-page scan of one process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProcessScan {
-    /// The process, as the container numbers it.
+    /// PID in the container's PID namespace.
     pub process: u32,
-    /// The process, as this machine numbers it.
+    /// PID on the host.
     pub pid: i32,
-    /// Whether the process is new, or has become another program. Nothing that was sent for its number is valid any more.
+    /// Whether the process is new or has called `exec`. If so, all pages sent earlier for its container PID
+    /// are invalid.
     pub fresh: bool,
-    /// The mappings that are carried.
+    /// The mappings that Dray transfers itself, outside of CRIU.
     pub mappings: Ranges,
-    /// The pages in these mappings that have content. All other pages are zeros, or a file's.
+    /// The pages in `mappings` that have private content. All other pages are zero or file-backed.
     pub present: Ranges,
-    /// The pages among them that may have changed since the last scan.
+    /// The present pages that may have changed since the last scan.
     pub written: Ranges,
 }
 
-/// Why a container's memory can't be scanned.
+/// An error from a dirty-page scan.
 #[derive(Debug, Error)]
 pub enum ScanError {
-    /// The container's processes can't be listed.
-    #[error("list the container's processes")]
+    #[error("failed to list the container's processes")]
     List(#[source] FreezerError),
     /// The memory of a frozen process can't be scanned.
-    #[error("look at the memory of process {pid}")]
+    #[error("failed to scan the memory of process {pid}")]
     Process {
-        /// The process.
         pid: i32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
 impl ProcessScan {
-    /// The pages that the target has to drop, out of those that it has, because they are gone here. Some of them may be
-    /// sent again afterwards, which does no harm.
+    /// Returns the pages in `there` (those on the target) that the source no longer has, and that the target
+    /// must discard. Some may be sent again later, which is harmless.
     #[must_use]
     pub fn dropped(&self, there: &Ranges) -> Ranges {
         there.subtract(&self.present)

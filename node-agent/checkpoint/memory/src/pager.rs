@@ -1,30 +1,32 @@
-//! The pager gives a restored container its memory while the container already runs.
+//! The pager populates a restored container's memory lazily, while the container is already running.
 //!
-//! CRIU has restored the processes with empty mappings, and holds them. The pager takes over the faults of each process
-//! (userfaultfd(2)). From then on, a thread that touches a missing page waits until the pager has filled that page from the
-//! [store](crate::pages). This also holds when the kernel touches the page for the thread. Meanwhile the pager fills the
-//! pages that nobody has touched, from the lowest address on.
+//! CRIU restores the processes with empty mappings and keeps them stopped. The pager then takes over their
+//! page faults with userfaultfd(2). A thread that touches a missing page, directly or in a syscall, blocks
+//! until the pager has filled that page from the [page store](crate::pages). In the background, the pager
+//! fills all other pages in ascending address order.
 //!
 //! ```text
 //! start ─► attaching ─► Ready ─► serving, filling ─► Filled
 //!              └── Failed: nothing may run   └── Failed: kill the container
 //! ```
 //!
-//! The pager is a small process of its own, which the shim has forked. **Whatever the pager does, and even if it dies, a
-//! process must never see zeros in place of its contents.** So the pager shares the shim's table of descriptors. As long as
-//! the shim lives, the userfaultfds stay open, and a thread that touches a missing page waits, if need be until it is
-//! killed. If the shim dies, the container is killed with it. The pager ends when no memory is left to fill, or no process.
+//! The pager is a small process forked by the shim. **A process must never see zeros instead of its memory
+//! contents, even if the pager dies.** The pager therefore shares the shim's file descriptor table: the
+//! userfaultfds stay open as long as the shim lives, so a faulting thread blocks, if necessary until it is
+//! killed. If the shim dies, the container is killed too. The pager exits when all memory is filled or all
+//! processes have exited.
 //!
-//! If the store lacks pages, an agent fetches them ([`supply`]). While there is no agent, threads that need those pages
-//! wait.
+//! In a post-copy migration, the node agent fetches the pages that the store lacks ([`supply`]). While no
+//! agent is connected, threads that need those pages block.
 //!
-//! One case can't be recognised. A thread moves memory, and the scheduler stops it after it has released the address space
-//! and before it has announced the move. Meanwhile another thread forks, or moves other memory to the same addresses and on
-//! again. The kernel then announces the second move before the first.
+//! Known limitation: one race can't be detected. A thread in `mremap` is preempted after releasing the
+//! address space lock but before queuing its userfaultfd event. Meanwhile another thread forks, or remaps
+//! other memory to the same addresses and away again. The kernel then reports the second event before the
+//! first.
 //!
-//! The kernel doesn't announce guard pages (`MADV_GUARD_INSTALL`) either. If a page becomes a guard before it has been
-//! filled, it stays one. If the guard is also removed before that, the page's old content comes back, and the program
-//! should have found zeros.
+//! The kernel also sends no event for guard pages (`MADV_GUARD_INSTALL`). A page that becomes a guard page
+//! before it is filled stays one. If the guard is also removed before the fill, the page gets its old content
+//! where the application expects zeros.
 
 mod absent;
 mod attach;
@@ -63,14 +65,14 @@ use fetch::Fetcher;
 pub use serve::ServeError;
 use serve::{Server, Tally};
 
-/// The length of the longest report.
+/// Maximum size of an encoded [`Report`].
 const REPORT_BYTES: usize = 4096;
 
-/// How many descriptors are left to the shim, however many processes there are. It needs some for the connections of
-/// agents, without which the missing memory would never arrive.
+/// File descriptors reserved for the shim, regardless of the number of processes. The shim needs them to
+/// accept agent connections, without which missing pages would never arrive.
 const SPARED: u64 = 64;
 
-/// A pager at work, as seen by the process that has started it.
+/// A handle to a running pager process, held by the process that started it.
 #[derive(Debug)]
 pub struct Pager {
     process: OwnedFd,
@@ -78,39 +80,38 @@ pub struct Pager {
     over: bool,
 }
 
-/// What a pager reports.
+/// A status report from the pager to the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "kebab-case")]
 pub enum Report {
-    /// The pager has taken over the faults of all processes. The container may run.
+    /// The pager is handling the page faults of all processes, so the container may run.
     Ready,
-    /// All memory has been filled. The pager has ended.
+    /// All memory is filled and the pager has exited.
     Filled {
-        /// How many pages were filled.
+        /// Number of pages filled.
         pages: u64,
-        /// How many faults were answered.
+        /// Number of page faults handled.
         faults: u64,
-        /// How many milliseconds it took, from the first report on.
+        /// Milliseconds since the `Ready` report.
         ms: u64,
     },
-    /// The container must not run, or not run any further. The pager has ended.
+    /// The pager has failed and exited. The container must not start or continue running.
     Failed {
-        /// The reason.
         message: String,
     },
 }
 
-/// Why a pager can't be started.
+/// The pager process couldn't be started.
 #[derive(Debug, Error)]
-#[error("start a pager")]
+#[error("failed to start the pager")]
 pub struct StartError(#[source] io::Error);
 
-/// Why a pager gives up.
+/// A fatal error in the pager process.
 #[derive(Debug, Error)]
 enum PagerError {
     #[error(transparent)]
     Store(#[from] UnsealError),
-    #[error("open /dev/userfaultfd")]
+    #[error("failed to open /dev/userfaultfd")]
     Device(#[source] io::Error),
     #[error(transparent)]
     Attach(#[from] AttachError),
@@ -119,62 +120,62 @@ enum PagerError {
 }
 
 impl Pager {
-    /// Starts a pager for the processes `pids` of a held container, by their ids on this machine. Processes without stored
-    /// memory may be among them. The calling process must have no other threads.
+    /// Starts a pager for a restored container that hasn't run yet. `pids` are host PIDs, and may include
+    /// processes without stored memory. The caller must be single-threaded.
     ///
     /// # Errors
-    /// When no process can be made. All other failures come as a [`Report`].
+    /// Fails only if the pager process can't be created. All later failures arrive as a [`Report`].
     pub fn start(store: SealedStore, pids: Vec<i32>) -> Result<Self, StartError> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (reports, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
             .map_err(|errno| StartError(errno.into()))?;
         match fork_sharing_descriptors().map_err(StartError)? {
             Forked::Child => {
-                // The child must not return: the frames further up on the stack belong to the parent.
+                // The child must not return, because the stack frames above belong to the parent.
                 let ended = catch_unwind(AssertUnwindSafe(|| work(store, &pids, &theirs)));
                 drop(theirs);
                 exit_now(i32::from(ended.is_err()))
             }
             Forked::Parent(process) => {
-                // The child uses these descriptors, and closes them.
+                // The descriptor table is shared, and the child owns and closes these descriptors.
                 std::mem::forget((store, theirs));
                 Ok(Self { process, reports, over: false })
             }
         }
     }
 
-    /// Gives the pager the connection of an agent that brings missing pages. It replaces the connection that the pager had.
-    /// The calling process must be the one that has started the pager.
+    /// Passes the pager a connection to the agent that fetches missing pages, replacing any previous
+    /// connection. Must be called by the process that started the pager.
     ///
     /// # Errors
-    /// When the pager has ended.
+    /// Fails if the pager has exited.
     pub fn connect(&self, line: OwnedFd) -> io::Result<()> {
-        // If the pager can't be told any more, the descriptor is closed together with all others.
+        // If the send fails, the descriptor stays open until the shared descriptor table is closed.
         send(&self.reports, &leave(line).to_ne_bytes(), SendFlags::NOSIGNAL)?;
         Ok(())
     }
 
-    /// The descriptors to wait for. When one of them is readable, there may be a report.
+    /// Returns the descriptors to poll. When one is readable, [`Pager::report`] may return a report.
     #[must_use]
     pub fn descriptors(&self) -> [BorrowedFd<'_>; 2] {
         [self.reports.as_fd(), self.process.as_fd()]
     }
 
-    /// The next report, if there is one. The report that the pager has ended is the last one.
+    /// Returns the next report without blocking. `Filled` or `Failed` is the last one.
     pub fn report(&mut self) -> Option<Report> {
         if self.over {
             return None;
         }
-        // This is asked first, so that a report from just before the end isn't missed.
+        // Check for exit first, so that a report sent just before exiting isn't missed.
         let ended = self.has_ended();
         let report = match self.receive() {
             None if !ended => return None,
-            None => Report::Failed { message: "the pager has been killed".to_owned() },
+            None => Report::Failed { message: "the pager was killed".to_owned() },
             Some(report) => report,
         };
         if report != Report::Ready {
             self.over = true;
-            // The pager ends by itself now. Nobody else waits for it.
+            // The pager exits after its final report, and nobody else reaps it.
             let _ended = waitid(WaitId::PidFd(self.process.as_fd()), WaitIdOptions::EXITED);
         }
         Some(report)
@@ -192,25 +193,27 @@ impl Pager {
     }
 }
 
-/// The work of the forked process.
+/// The main function of the forked pager process.
 fn work(store: SealedStore, pids: &[i32], reports: &OwnedFd) {
-    // The name is only for people who list processes.
+    // The name only serves `ps` and similar tools, so failure is harmless.
     let _named = nix::sys::prctl::set_name(c"dray-pager");
     spare_descriptors();
     let report = fill(store, pids, reports).unwrap_or_else(|error| Report::Failed { message: chain(&error) });
     say(reports, &report);
 }
 
-/// Lowers our own limit of descriptors. The table is also the shim's, but the limit isn't.
+/// Lowers the pager's `RLIMIT_NOFILE` to reserve descriptors for the shim. The two share a descriptor table,
+/// but not the limit.
 fn spare_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     let current = limit.current.map(|all| all - SPARED.min(all / 2));
-    // Without the lower limit, fewer descriptors are left to the shim.
+    // Best effort: on failure, the shim merely has fewer descriptors available.
     let _spared = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
 }
 
 fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<Report, PagerError> {
-    // The server is dropped only when no page is missing any more. To close its descriptors is to let go of the memory.
+    // Drop the server only once no page is missing: closing its userfaultfds would turn missing pages into
+    // zeros.
     let mut server = ManuallyDrop::new(attach(store, pids, reports)?);
     say(reports, &Report::Ready);
     let begun = Instant::now();
@@ -220,7 +223,7 @@ fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<Report, P
     Ok(Report::Filled { pages, faults, ms })
 }
 
-/// Takes over the faults of all processes. None of them runs yet.
+/// Takes over the page faults of all restored processes, before any of them runs.
 fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<Server<'a>, PagerError> {
     let mut store = store.take()?;
     let device =
@@ -249,9 +252,9 @@ fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<Ser
 fn say(reports: &OwnedFd, report: &Report) {
     let mut bytes = serde_json::to_vec(report).unwrap_or_default();
     if bytes.len() > REPORT_BYTES {
-        let message = "the memory can't be filled, for a reason too long to tell".to_owned();
+        let message = "failed to fill memory (error message too long to report)".to_owned();
         bytes = serde_json::to_vec(&Report::Failed { message }).unwrap_or_default();
     }
-    // If nobody hears the report, there is no shim any more, and no container.
+    // If the send fails, the shim is gone and so is the container.
     let _heard = send(reports, &bytes, SendFlags::NOSIGNAL);
 }

@@ -1,17 +1,18 @@
-//! The store for memory that is on its way. It keeps the pages that a source has sent until a restored process takes them.
+//! The page store on the migration target, which holds the pages received from the source until the pager
+//! fills them into the restored processes.
 //!
 //! ```text
 //! write, drop_pages, forget ─► ... ─► set_carried, miss ─► seal ─► (descriptors, to the shim) ─► taken by the pager
 //! ```
 //!
-//! A page that is sent again replaces the earlier one, and room that is given up is used again. So the store never becomes
-//! larger than the most that was ever in it. Its bytes lie in memory up to a limit, and beyond it in a file without a name.
-//! The index needs at most 64 bytes for each extent.
+//! A resent page replaces the earlier copy and freed slots are reused, so the store never exceeds its peak
+//! content size. Pages are kept in memory up to a limit, and spill to an unlinked file beyond it. The index
+//! takes at most 64 bytes per extent.
 //!
-//! Pages may be *missing*. They have their room in the store, and their contents arrive when the pager already works.
+//! In a post-copy migration, pages may be *missing*: they have slots in the store, but their content arrives
+//! while the pager is already running.
 //!
-//! The store knows a page by its address and by the number that its process has in the container. It knows nothing of the
-//! contents.
+//! Pages are identified by container PID and address. The store doesn't interpret their content.
 
 mod backing;
 mod extents;
@@ -31,24 +32,24 @@ pub use extents::{Extent, Extents};
 pub use sealed::{SealedStore, Taken, TakenProcess, UnsealError};
 use slots::{Room, Slots};
 
-/// The end of the addresses that a process can map (x86-64 with four levels of page tables).
+/// The end of the user address space (x86-64 with 4-level page tables).
 const ADDRESS_END: u64 = 1 << 47;
 
-/// How many processes a store takes at most.
+/// Maximum number of processes in a page store.
 const PROCESSES_MAX: usize = 1 << 16;
 
-/// How many ranges of carried memory a store takes at most, for all processes together. The index then needs 64 MiB of
-/// memory.
+/// Maximum number of ranges excluded from the CRIU dump, summed over all processes. At this limit the index
+/// takes 64 MiB.
 const CARRIED_MAX: usize = 4 << 20;
 
-/// The stored pages of one container's processes.
+/// Holds the received memory pages of one container's processes on the migration target.
 #[derive(Debug)]
 pub struct Store {
     spill_dir: PathBuf,
     backing: Backing,
     slots: Slots,
     processes: BTreeMap<u32, Stored>,
-    /// How many ranges are carried.
+    /// Total number of ranges excluded from the CRIU dump, over all processes.
     carried: usize,
 }
 
@@ -56,57 +57,47 @@ pub struct Store {
 #[derive(Debug, Default)]
 struct Stored {
     pages: Extents,
-    /// Those of them whose contents are still to come.
+    /// The pages that have slots, but whose content hasn't arrived yet.
     missing: Ranges,
     carried: Ranges,
 }
 
-/// Why a store can't do what it is asked for. After a failed write, the contents of the pages that were written to are
-/// undefined.
+/// An error from a [`Store`] operation. After a failed write, the content of the affected pages is undefined.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The files can't be made.
-    #[error("make a store for pages, with room in {dir}")]
+    /// The memfd or the spill file couldn't be created.
+    #[error("failed to create the page store (spill directory {dir})")]
     Create {
-        /// The directory for the file without a name.
+        /// The directory for the spill file.
         dir: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The bytes aren't whole pages, or no process can have that address.
-    #[error("{bytes} bytes at {address:#x} are not pages of a process")]
+    /// The range isn't page-aligned, or lies outside the user address space.
+    #[error("invalid page range of {bytes} bytes at {address:#x}: must be page-aligned and within the user address space")]
     Address {
-        /// The address.
         address: u64,
-        /// The number of bytes.
         bytes: usize,
     },
-    /// The bytes can't be written.
-    #[error("store pages")]
+    #[error("failed to write to the page store")]
     Write(#[source] io::Error),
-    /// There are pages of more processes than any container has.
-    #[error("pages of more than {PROCESSES_MAX} processes")]
+    #[error("page store exceeds the limit of {PROCESSES_MAX} processes")]
     Processes,
-    /// The carried memory is in more pieces than that of any container.
-    #[error("what is carried has more than {CARRIED_MAX} ranges")]
+    #[error("memory excluded from the CRIU dump exceeds the limit of {CARRIED_MAX} ranges")]
     Ranges,
-    /// A page is stored whose address isn't among the carried ones.
-    #[error("process {process} has stored pages outside of what is carried, at {address:#x}")]
+    /// A stored page lies outside the ranges set with [`Store::set_carried`].
+    #[error("process {process} has stored pages at {address:#x}, outside the memory excluded from the CRIU dump")]
     Stray {
-        /// The process, as the container numbers it.
+        /// PID in the container.
         process: u32,
-        /// The address of the first such page.
+        /// Address of the first stray page.
         address: u64,
     },
 }
 
 impl Store {
-    /// Makes an empty store. Up to `memory_bytes` of it lie in memory, and the rest lies in a file without a name in
+    /// Creates an empty store that keeps up to `memory_bytes` in memory, and the rest in an unlinked file in
     /// `spill_dir`.
-    ///
-    /// # Errors
-    /// When there isn't that much memory.
     pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, StoreError> {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
             .map_err(|cause| StoreError::Create { dir: spill_dir.to_owned(), cause })?;
@@ -114,16 +105,16 @@ impl Store {
         Ok(Self { spill_dir, backing, slots: Slots::default(), processes: BTreeMap::new(), carried: 0 })
     }
 
-    /// Makes sure that `process` has an entry.
+    /// Fails if adding `process` would exceed [`PROCESSES_MAX`].
     fn admit(&self, process: u32) -> Result<(), StoreError> {
         let fits = self.processes.len() < PROCESSES_MAX || self.processes.contains_key(&process);
         if fits { Ok(()) } else { Err(StoreError::Processes) }
     }
 
-    /// Stores whole pages of `process`. They replace those that are stored already.
+    /// Stores whole pages of `process` at `address`, replacing any earlier copies.
     ///
     /// # Errors
-    /// When the bytes aren't whole pages, or there is no room.
+    /// Fails if the range isn't page-aligned, or the store runs out of space.
     pub fn write(&mut self, process: u32, address: u64, pages: &[u8]) -> Result<(), StoreError> {
         let span = pages_at(address, pages.len())?;
         self.admit(process)?;
@@ -147,10 +138,7 @@ impl Store {
         Ok(())
     }
 
-    /// Makes room for pages of `process` whose contents come later.
-    ///
-    /// # Errors
-    /// When there is no room.
+    /// Reserves slots for pages of `process` whose content will be fetched after the restore (post-copy).
     pub fn miss(&mut self, process: u32, pages: &Ranges) -> Result<(), StoreError> {
         self.admit(process)?;
         self.drop_pages(process, pages);
@@ -165,7 +153,7 @@ impl Store {
             .map_err(|cause| StoreError::Create { dir: self.spill_dir.clone(), cause })
     }
 
-    /// Drops pages, whether they are stored or not.
+    /// Discards `pages` of `process`. Pages that aren't stored are ignored.
     pub fn drop_pages(&mut self, process: u32, pages: &Ranges) {
         let Some(stored) = self.processes.get_mut(&process) else { return };
         stored.missing = stored.missing.subtract(pages);
@@ -174,18 +162,18 @@ impl Store {
         }
     }
 
-    /// Drops all that is stored of a process.
+    /// Discards everything stored for `process`.
     pub fn forget(&mut self, process: u32) {
         let Some(stored) = self.processes.remove(&process) else { return };
         self.carried -= stored.carried.iter().len();
         stored.pages.iter().for_each(|extent| self.slots.give(room_of(extent)));
     }
 
-    /// Sets which addresses of `process` are carried by the store alone. CRIU's images have nothing there. Pages among them
-    /// that aren't stored are zeros.
+    /// Sets the address ranges of `process` that were excluded from the CRIU dump and are restored only from
+    /// this store. Pages in these ranges that aren't stored are zero.
     ///
     /// # Errors
-    /// When there are more ranges than any container has.
+    /// Fails if the total number of ranges exceeds the store's limit.
     pub fn set_carried(&mut self, process: u32, carried: Ranges) -> Result<(), StoreError> {
         self.admit(process)?;
         let stored = self.processes.entry(process).or_default();
@@ -194,21 +182,22 @@ impl Store {
         if self.carried <= CARRIED_MAX { Ok(()) } else { Err(StoreError::Ranges) }
     }
 
-    /// How many bytes of pages are stored.
+    /// Returns the total size of the stored pages.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.slots.used()
     }
 
-    /// The processes that have an entry.
+    /// Returns the container PIDs of the processes in the store.
     pub fn processes(&self) -> impl Iterator<Item = u32> + '_ {
         self.processes.keys().copied()
     }
 
-    /// Closes the store, and makes it ready to be handed to the pager.
+    /// Finalizes the store, so that it can be passed to the pager.
     ///
     /// # Errors
-    /// When a page is stored that isn't carried, or the index can't be written.
+    /// Fails if a stored page lies outside the ranges set with [`Store::set_carried`], or the index can't be
+    /// written.
     pub fn seal(self) -> Result<SealedStore, StoreError> {
         for (process, stored) in &self.processes {
             let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
@@ -216,7 +205,7 @@ impl Store {
                 return Err(StoreError::Stray { process: *process, address: stray.start });
             }
         }
-        // Unused room at the end is cut off, so that reading there is an error.
+        // Truncate unused space at the end, so that reading from it fails.
         self.backing.truncate(self.slots.end()).map_err(StoreError::Write)?;
         SealedStore::new(self.backing, &self.processes).map_err(StoreError::Write)
     }
@@ -230,7 +219,7 @@ fn pages_at(address: u64, bytes: usize) -> Result<Span, StoreError> {
     if whole { Ok(Span { start: address, end }) } else { Err(wrong()) }
 }
 
-/// Distributes the pages of `span` over pieces of room that are as long together.
+/// Assigns the pages of `span` to slots of the same total size.
 fn place(span: Span, rooms: Vec<Room>) -> Vec<Extent> {
     let mut start = span.start;
     let lay = |room: Room| {
@@ -245,8 +234,8 @@ fn room_of(extent: Extent) -> Room {
     Room { offset: extent.offset, bytes: extent.span.bytes() }
 }
 
-/// The range that `part` has in a buffer that holds `whole`.
-#[expect(clippy::cast_possible_truncation, reason = "a part of a slice, and the engine is for 64 bits")]
+/// Returns the index range of `part` in a buffer that holds `whole`.
+#[expect(clippy::cast_possible_truncation, reason = "the offsets lie within a slice, and this crate is 64-bit only")]
 fn within(whole: Span, part: Span) -> std::ops::Range<usize> {
     (part.start - whole.start) as usize..(part.end - whole.start) as usize
 }
@@ -258,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    /// What may be done to a store.
+    /// An operation on a store in the property test.
     #[derive(Debug, Clone)]
     enum Step {
         Write { process: u32, page: u64, marks: Vec<u8> },
@@ -312,7 +301,7 @@ mod tests {
                 for at in (0..extent.span.bytes()).step_by(4096) {
                     let mut page = page_of(0);
                     taken.read(extent.offset + at, &mut page).unwrap();
-                    assert!(page.iter().all(|byte| *byte == page[0]), "torn");
+                    assert!(page.iter().all(|byte| *byte == page[0]), "page has mixed content");
                     model.insert((*process, (extent.span.start + at) / PAGE_BYTES), page[0]);
                 }
             }
@@ -330,7 +319,7 @@ mod tests {
                 perform(&mut store, &mut model, step);
                 fullest = fullest.max(model.len() as u64);
                 prop_assert_eq!(store.bytes(), model.len() as u64 * PAGE_BYTES);
-                prop_assert!(store.slots.end() <= fullest * PAGE_BYTES, "room is used again");
+                prop_assert!(store.slots.end() <= fullest * PAGE_BYTES, "freed slots must be reused");
             }
             for process in store.processes().collect::<Vec<_>>() {
                 store.set_carried(process, all()).unwrap();

@@ -1,27 +1,28 @@
-//! Keeps memory from CRIU that travels without it.
+//! Excludes memory that Dray transfers itself from CRIU's dump.
 //!
-//! CRIU reads `/proc/PID/pagemap` to find out which pages to dump. While memory is withheld, those questions come to us: a
-//! seccomp filter in CRIU reports them (seccomp_unotify(2)), and a thread of ours answers them. For withheld ranges it
-//! answers that there are no pages, and for all others it passes on what the kernel says. CRIU then writes images of
-//! processes with empty mappings, and the time for that doesn't depend on how much memory they have.
+//! CRIU reads `/proc/PID/pagemap` to find the pages to dump. A seccomp filter installed in CRIU forwards
+//! those queries to a supervisor thread (seccomp_unotify(2)). The supervisor reports excluded ranges as
+//! having no pages and passes through the kernel's results for all others. CRIU then dumps processes with
+//! empty mappings, in a time that is independent of their memory size.
 //!
 //! ```text
-//! CRIU has seized the tasks, and waits for us ─► withhold: we put a gate in its way
-//!      CRIU is at the gate ─► it installs a filter in itself (injected), we fetch the listener, and let it pass
-//!      CRIU: ioctl(pagemap, PAGEMAP_SCAN, ..) ─► notification ─► ours? answer : let it go on
-//!      CRIU ends ─► the listener hangs up, the thread ends
+//! CRIU has seized the threads and waits for our reply ─► we create the gate file
+//!      CRIU blocks at the gate ─► we inject the seccomp filter, take its listener and let CRIU continue
+//!      CRIU: ioctl(pagemap, PAGEMAP_SCAN, ..) ─► notification ─► excluded? emulate : pass to the kernel
+//!      CRIU exits ─► the listener hangs up, the supervisor thread exits
 //! ```
 //!
-//! The filter can't be installed earlier. A process with a filter may neither suspend nor read the filters of processes
-//! that it traces (ptrace(2), `PTRACE_O_SUSPEND_SECCOMP`, `PTRACE_SECCOMP_GET_FILTER`). CRIU does both when it seizes the
-//! container's tasks, and again just after it has asked us at `query-ext-files`. Then it looks for the images of an earlier
-//! dump, and there it comes to the [`gate`]. To follow it from call to call until then would take 6 to 20 ms.
+//! The filter cannot be installed earlier, because a process with a seccomp filter may neither suspend nor
+//! read its tracees' filters (ptrace(2), `PTRACE_O_SUSPEND_SECCOMP`, `PTRACE_SECCOMP_GET_FILTER`). CRIU does
+//! both when it seizes the container's threads, and again just after `query-ext-files`. It then looks for the
+//! images of a parent dump, where it blocks at the [`gate`]. Tracing CRIU syscall by syscall up to that point
+//! would take 6 to 20 ms.
 //!
-//! CRIU also reads `/proc/PID/smaps`, for which the kernel looks at every page. For a process whose memory is withheld,
-//! CRIU gets a file without those figures ([`checkpoint_process::vmas`]).
+//! CRIU also reads `/proc/PID/smaps`, which makes the kernel walk every page. For a process with excluded
+//! memory, CRIU gets a synthetic file without the page statistics ([`crate::vmas`]).
 //!
-//! If we have no answer to a question, CRIU's call goes to the kernel as it is. CRIU then carries the memory, too. That is
-//! slow and harmless.
+//! If the supervisor cannot handle a query, the syscall goes to the kernel unchanged. CRIU then dumps that
+//! memory too, which is slow but harmless.
 
 use std::collections::BTreeMap;
 
@@ -34,10 +35,11 @@ mod supervisor;
 
 pub use supervisor::withhold;
 
-/// Does in advance what takes time, best while nothing is frozen. If this isn't called, it is done when it is needed.
+/// Runs slow one-time initialization ahead of time, ideally before freezing a container. Otherwise it runs on
+/// first use.
 pub fn prepare() {
     checkpoint_process::vmas::prepare();
 }
 
-/// The memory that CRIU must not see, by process id on this machine.
+/// The memory ranges to exclude from CRIU's dump, keyed by host PID.
 pub type Carried = BTreeMap<i32, Ranges>;

@@ -1,7 +1,7 @@
-//! Checksums of whole contents, for `verify: contents`. Both nodes compute them from what they have, and neither asks a
-//! tracker what has changed.
+//! Full-content checksums for `verify: contents`. Each node computes them from its own data, independently of
+//! dirty tracking.
 //!
-//! Zeros, holes and absent pages are all the same here, because an application can't tell them apart by reading.
+//! Zeros, holes and absent pages hash the same, because an application can't distinguish them by reading.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -16,14 +16,15 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 const PAGE: usize = 4096;
-/// How precisely a difference is located.
+/// Granularity at which a checksum mismatch is located.
 const REGION_BYTES: u64 = 1 << 20;
-/// How many items and regions there may be. The container chooses their number, and the agent holds them in memory.
+/// Maximum total number of items and regions. The container controls their number, and the agent holds them
+/// in memory.
 const ENTRIES_MAX: usize = 4 << 20;
-/// How many differences a message names.
+/// Maximum number of differences listed in an error message.
 const NAMED_DIFFERENCES_MAX: usize = 3;
 
-/// The checksums of named items, such as a file or the memory of a process.
+/// Content checksums of named items, such as files or the memory of processes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Checksums {
     items: BTreeMap<String, Item>,
@@ -33,22 +34,19 @@ pub struct Checksums {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Item {
-    /// What must be equal beside the content, such as a file's mode and size.
+    /// Metadata that must match in addition to the content, such as a file's mode and size.
     attributes: String,
-    /// The checksum of each region that isn't all zeros, by its number.
+    /// Checksum of each region that isn't all zeros, keyed by region index.
     regions: BTreeMap<u64, u64>,
 }
 
-/// The contents on the two nodes aren't the same.
+/// The content checksums of the source and the target don't match.
 #[derive(Debug, thiserror::Error)]
 #[error("content verification failed: {0}")]
 pub struct ContentsDiffer(String);
 
 impl Checksums {
-    /// The checksums of a volume's image, as it is on the disk.
-    ///
-    /// # Errors
-    /// When the image can't be read.
+    /// Computes the checksums of a volume image, bypassing cached pages to read what is on disk.
     pub fn of_image(name: &str, path: &Path) -> io::Result<Self> {
         let (image, mut sums) = (File::open(path)?, Self::default());
         let size = image.metadata()?.len();
@@ -62,7 +60,7 @@ impl Checksums {
     /// Compares the source's checksums with the target's.
     ///
     /// # Errors
-    /// Names the first places that differ.
+    /// Lists the first few differences.
     pub fn compare(&self, target: &Self) -> Result<(), ContentsDiffer> {
         let names: BTreeSet<&String> = self.items.keys().chain(target.items.keys()).collect();
         let mut differences = names.into_iter().filter_map(|name| {
@@ -75,7 +73,7 @@ impl Checksums {
         if named.is_empty() { Ok(()) } else { Err(ContentsDiffer(named.join("; "))) }
     }
 
-    /// Adds an item. This must come before its content.
+    /// Registers an item and its metadata. Must be called before adding the item's content.
     pub fn describe(&mut self, name: &str, attributes: String) -> io::Result<()> {
         // A long path counts as several entries.
         self.count(1 + (name.len() + attributes.len()) / 128)?;
@@ -83,7 +81,7 @@ impl Checksums {
         Ok(())
     }
 
-    /// Adds content at a page-aligned position. The order of the calls doesn't matter.
+    /// Adds content to an item at a page-aligned position. Calls may come in any order.
     pub fn add(&mut self, name: &str, position: u64, bytes: &[u8]) -> io::Result<()> {
         let regions = &mut self.items.get_mut(name).ok_or(io::ErrorKind::NotFound)?.regions;
         let known = regions.len();
@@ -97,7 +95,8 @@ impl Checksums {
         self.count(added)
     }
 
-    /// Adds a page-aligned range of a file, as if it began at `position`. Holes aren't read: that would fill them in shared memory.
+    /// Adds a page-aligned range of a file to an item, at `position`. Holes are skipped, because reading them
+    /// would allocate pages in shared memory.
     pub fn add_file(&mut self, name: &str, file: &File, range: Range<u64>, position: u64) -> io::Result<()> {
         let mut buffer = Vec::new();
         for_each_extent(file, range.clone(), |Range { start: mut at, end }| {
@@ -114,13 +113,14 @@ impl Checksums {
     fn count(&mut self, entries: usize) -> io::Result<()> {
         self.entries += entries;
         if self.entries > ENTRIES_MAX {
-            return Err(io::Error::other(format!("more than {ENTRIES_MAX} files and MiB can't be verified")));
+            return Err(io::Error::other(format!("content verification exceeds the limit of {ENTRIES_MAX} entries (files plus MiB of data)")));
         }
         Ok(())
     }
 }
 
-/// Visits the parts of a page-aligned range that aren't holes. Each starts at a page, and ends at one or with the file.
+/// Calls `visit` for each data extent (non-hole) in a page-aligned range of a file. Extents start on a page
+/// boundary and end on one or at the end of the file.
 pub fn for_each_extent(
     file: &File,
     range: Range<u64>,
@@ -141,7 +141,7 @@ pub fn for_each_extent(
     Ok(())
 }
 
-/// How an item differs, as the rest of a sentence that begins with its name.
+/// Describes how an item differs between source and target, as a phrase to follow the item's name.
 fn difference(source: Option<&Item>, target: Option<&Item>) -> Option<String> {
     let (source, target) = match (source, target) {
         (Some(source), Some(target)) => (source, target),

@@ -1,8 +1,8 @@
-//! Errors as text.
+//! Error formatting.
 
 use std::error::Error;
 
-/// An error and its causes in one line, for a message that another process reads.
+/// Formats an error and its causes as one line, for sending to another process.
 #[must_use]
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();

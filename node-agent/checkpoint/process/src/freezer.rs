@@ -1,7 +1,7 @@
-//! The cgroup freezer, version 1 and 2.
+//! The cgroup v1 and v2 freezer.
 //!
-//! The freezer decides whether a container runs while it is being moved. CRIU may come and go, and the agent may die and
-//! come back: a frozen cgroup stays frozen until somebody thaws it.
+//! The freezer controls whether a container runs during a migration. A frozen cgroup stays frozen until it is
+//! explicitly thawed, even if CRIU exits or the agent restarts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -16,20 +16,22 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The pause between two looks at the state. Freezing takes 0.5 to 1.5 ms, and shorter pauses cost more than they save.
+/// Interval for polling the freezer state. Freezing takes 0.5 to 1.5 ms, and faster polling costs more than
+/// it saves.
 const PAUSE: Duration = Duration::from_micros(100);
 
-/// After this time the v1 freezer is asked again. It can stay in `FREEZING` when a task forked meanwhile.
+/// Interval for repeating the freeze request. The v1 freezer can get stuck in `FREEZING` if a process forks
+/// meanwhile.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
 
-/// After this time the v1 freezer thaws the cgroup for a moment. A thread that calls execve(2) waits for the other threads
-/// of its process to end, and they can't end while they are frozen.
+/// Time after which a v1 cgroup stuck in `FREEZING` is briefly thawed. A thread in execve(2) waits for its
+/// sibling threads to exit, which they cannot do while frozen.
 const LET_GO: Duration = Duration::from_millis(500);
 
-/// How long that moment is: long enough for those threads to end.
+/// How long a stuck v1 cgroup stays thawed: enough for the sibling threads of an execve(2) caller to exit.
 const MOMENT: Duration = Duration::from_millis(1);
 
-/// The version of a freezer's files.
+/// The cgroup version of a freezer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Interface {
@@ -44,61 +46,45 @@ pub struct Freezer {
     interface: Interface,
 }
 
-/// Why a cgroup could not be frozen, thawed or read.
+/// An error freezing, thawing, reading or killing a cgroup.
 #[derive(Debug, Error)]
 pub enum FreezerError {
     /// The directory has neither a v1 nor a v2 freezer.
-    #[error("{path} is no cgroup that can be frozen: it has neither freezer.state nor cgroup.freeze")]
+    #[error("{path} is not a freezable cgroup: it has neither freezer.state nor cgroup.freeze")]
     NoFreezer {
-        /// The directory.
         path: PathBuf,
     },
-    /// A control file could not be read.
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// A control file could not be written.
-    #[error("write {value:?} to {path}")]
+    #[error("failed to write {value:?} to {path}")]
     Write {
-        /// The file.
         path: PathBuf,
-        /// The value.
         value: &'static str,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// A task did not stop, because it is in an uninterruptible wait. The cgroup goes on freezing.
-    #[error("cgroup {path} was not frozen after {waited_ms} ms")]
+    /// A thread did not stop because it is in uninterruptible sleep. The freeze request stays in effect.
+    #[error("timed out after {waited_ms} ms waiting for cgroup {path} to freeze")]
     NotFrozen {
-        /// The directory.
         path: PathBuf,
-        /// How long the freezer waited.
         waited_ms: u128,
     },
-    /// A task could not be killed.
-    #[error("kill process {pid} of cgroup {path}")]
+    #[error("failed to kill process {pid} in cgroup {path}")]
     Kill {
-        /// The directory.
         path: PathBuf,
-        /// The process.
         pid: i32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
 impl Freezer {
-    /// The freezer of the cgroup at `dir`. On a machine with cgroup v1 that is a directory in the freezer hierarchy.
-    ///
-    /// # Errors
-    /// When the directory has no freezer.
+    /// Returns the freezer of the cgroup at `dir`, or fails if it has none. With cgroup v1, `dir` must be in
+    /// the freezer hierarchy.
     pub fn at(dir: impl Into<PathBuf>) -> Result<Self, FreezerError> {
         let dir = dir.into();
         if dir.join("freezer.state").exists() {
@@ -110,7 +96,7 @@ impl Freezer {
         }
     }
 
-    /// Whether this is the freezer of cgroup v2. A machine with both versions uses that of v1.
+    /// Returns whether this is a cgroup v2 freezer. Hybrid hosts use the v1 freezer.
     pub fn is_unified(&self) -> bool {
         self.interface == Interface::V2
     }
@@ -121,10 +107,11 @@ impl Freezer {
         &self.dir
     }
 
-    /// Stops every task of the cgroup, and returns when all have stopped. Safe to repeat.
+    /// Freezes the cgroup and blocks until all its threads have stopped. Idempotent.
     ///
     /// # Errors
-    /// When a task has not stopped within `patience`. The cgroup then goes on freezing: thaw it, or try again.
+    /// Fails if a thread has not stopped within `patience`. The freeze request then stays in effect: thaw the
+    /// cgroup or retry.
     pub fn freeze(&self, patience: Duration) -> Result<(), FreezerError> {
         let begun = Instant::now();
         let mut asked: Option<Instant> = None;
@@ -147,16 +134,17 @@ impl Freezer {
         }
     }
 
-    /// Takes the lock that whoever starts a process in the cgroup must hold meanwhile. CRIU thaws the cgroup while it dumps, so a
-    /// new process would run beside the stopped ones.
+    /// Takes the shared lock that must be held while starting a process in the cgroup. CRIU thaws the cgroup
+    /// during a dump, so a new process would otherwise run alongside the stopped ones.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] during a dump.
+    /// Fails with [`io::ErrorKind::WouldBlock`] while the cgroup is being dumped.
     pub fn open_entrance(&self) -> io::Result<Flock<File>> {
         self.lock(FlockArg::LockSharedNonblock)
     }
 
-    /// Keeps new processes out until the lock is dropped. Fails while one is entering.
+    /// Keeps new processes out of the cgroup until the returned lock is dropped. Fails while a process is
+    /// being started there.
     pub fn close_entrance(&self) -> io::Result<Flock<File>> {
         self.lock(FlockArg::LockExclusiveNonblock)
     }
@@ -165,18 +153,12 @@ impl Freezer {
         Flock::lock(File::open(self.dir().join("cgroup.procs"))?, how).map_err(|(_, errno)| errno.into())
     }
 
-    /// Lets every task of the cgroup run again. Safe to repeat.
-    ///
-    /// # Errors
-    /// When the control file can't be written.
+    /// Thaws the cgroup, resuming all its threads. Idempotent.
     pub fn thaw(&self) -> Result<(), FreezerError> {
         self.set(false)
     }
 
-    /// Whether every task of the cgroup has stopped.
-    ///
-    /// # Errors
-    /// When the control file can't be read.
+    /// Returns whether all threads in the cgroup are frozen.
     pub fn is_frozen(&self) -> Result<bool, FreezerError> {
         match self.interface {
             Interface::V1 => Ok(self.read("freezer.state")?.trim() == "FROZEN"),
@@ -184,11 +166,12 @@ impl Freezer {
         }
     }
 
-    /// Kills every task of the cgroup, and thaws the cgroup afterwards. The signal is pending by then, so that no task runs
-    /// another instruction.
+    /// Kills every process in the cgroup, then thaws it. SIGKILL is already pending at the thaw, so no thread
+    /// executes another instruction.
     ///
     /// # Errors
-    /// When the tasks can't be listed, killed or thawed. The cgroup is thawed only if all tasks have been killed.
+    /// Fails if the processes cannot be listed, killed or thawed. The cgroup is thawed only if all of them
+    /// were killed.
     pub fn kill_all(&self) -> Result<(), FreezerError> {
         for pid in self.pids()? {
             match kill(Pid::from_raw(pid), Signal::SIGKILL) {
@@ -201,10 +184,7 @@ impl Freezer {
         self.thaw()
     }
 
-    /// The process ids of all processes in the cgroup and in the cgroups below it.
-    ///
-    /// # Errors
-    /// When one of the lists can't be read.
+    /// Returns the PIDs of all processes in the cgroup and its descendants.
     pub fn pids(&self) -> Result<Vec<i32>, FreezerError> {
         let mut pids = Vec::new();
         let mut dirs = vec![self.dir.clone()];
@@ -251,5 +231,5 @@ fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// How long the freezer may take to stop the container. It usually takes a millisecond.
+/// Timeout for freezing a container's cgroup, which usually takes about a millisecond.
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);

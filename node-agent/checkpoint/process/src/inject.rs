@@ -1,30 +1,34 @@
-//! Has another process make system calls for us.
+//! Syscall injection: makes another process execute syscalls on our behalf.
 //!
-//! Some things a process can do only for itself: make a userfaultfd of its memory, put a descriptor into its table, take a
-//! file lock. So we stop its first thread with ptrace(2), have that thread make the calls, and let it go on as if nothing
-//! had happened:
+//! Some operations only a process itself can perform, such as creating a userfaultfd for its memory, adding a
+//! descriptor to its table or taking a file lock. So we stop its main thread with ptrace(2), make that thread
+//! execute the syscalls, and resume it transparently:
 //!
 //! ```text
-//! visit: seize ─► interrupt ─► stopped ─► call, call, ... ─► interrupt again ─► registers, signals, rseq put back ─► gone
-//!                    └─ doesn't stop in time: nothing has happened
+//! seize ─► interrupt ─► stopped ─► syscalls ─► interrupt again ─► restore registers, signals, rseq ─► detach
+//!             └─ does not stop in time: the process is unchanged
 //! ```
 //!
-//! - **No code of the process is changed.** The thread's instruction pointer is set to a `syscall` instruction that the
-//!   process has, in the vDSO, and the thread is stopped again right behind it. Other threads run on.
-//! - If the thread was waiting in a call, the kernel continues that call afterwards, with the time that it had left. For that
-//!   the registers are put back at a stop of the same kind as the first one, which comes before signals are looked for.
-//! - Signals that arrive meanwhile are blocked and stay pending. A stop signal stops the process when the visit is over.
-//! - If the thread was in an rseq critical section, it begins that section anew. The kernel would forget the section during
-//!   our calls.
-//! - The tracer is a thread of its own. When it ends, for whatever reason, the kernel lets go of the process.
-//! - Only the tracer knows what the thread gets back. If the tracer may be killed while the process lives on, a child makes
-//!   the visit ([`visit_by_child`]).
-//! - The process's other threads run on, and may be hostile: they can change the instruction, or the call's arguments. So each
-//!   call is checked before it is made, and interrupted if it takes too long.
+//! - **The tracee's code is never modified.** The thread's instruction pointer is set to an existing
+//!   `syscall` instruction in the vDSO, and the thread is stopped again right after it. Other threads keep
+//!   running.
+//! - If the thread was blocked in a syscall, the kernel restarts that syscall afterwards with its remaining
+//!   timeout. To make that work, the registers are restored at the same kind of ptrace stop as the initial
+//!   one, which precedes signal handling.
+//! - Signals that arrive during the session are blocked and stay pending. A stop signal takes effect when the
+//!   session ends.
+//! - If the thread was in an rseq critical section, it restarts that section. The kernel would otherwise
+//!   forget the section during the injected syscalls.
+//! - The tracer is a dedicated thread. When it exits for any reason, the kernel detaches from the tracee.
+//! - Only the tracer holds the tracee's saved state. If the tracer could be killed while the tracee lives on,
+//!   run the session in a child process ([`visit_by_child`]).
+//! - The tracee's other threads may be hostile and can change the instruction or the syscall's arguments. So
+//!   each syscall is verified before it executes, and interrupted if it takes too long.
 //!
-//! A process in a frozen cgroup can't be visited. It doesn't stop (cgroup v1), or stops and makes no call (v2). In both cases
-//! [`visit`] gives up and leaves the process as it was. If the cgroup is frozen *during* a visit, as the shim does when a lease
-//! runs out, the visit lasts until the process is thawed or killed.
+//! Injection does not work on a process in a frozen cgroup, which either does not stop (cgroup v1) or stops
+//! but executes no syscall (v2). In both cases [`visit`] fails and leaves the process unchanged. If the
+//! cgroup is frozen *during* a session, as the shim does when a lease expires, the session blocks until the
+//! process is thawed or killed.
 
 use std::io;
 use std::time::Duration;
@@ -44,93 +48,85 @@ pub use child::visit_by_child;
 pub use halt::halted;
 pub use tracee::Visit;
 
-/// How long a running process may take to stop. Usually it takes a tenth of a millisecond. A process that waits for a disk
-/// or for the child of a vfork(2) doesn't stop at all.
+/// Timeout for a running tracee to stop, which usually takes 0.1 ms. A process waiting for disk I/O or for a
+/// vfork(2) child does not stop at all.
 const PATIENCE: Duration = Duration::from_millis(200);
 
-/// How long a restored process that has not run yet may take to stop. Only its own restore waits for it, and a container
-/// with little processor time may not get any for a while.
+/// Timeout for a restored process that has not run yet to stop. It is generous because only that container's
+/// restore waits, and a container with a low CPU limit may be throttled for a while.
 pub const HELD_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a stopped process may take to begin a call, and then to end it. Only a frozen process takes longer, or one
-/// whose other threads disturb the visit.
+/// Timeout for a stopped tracee to enter an injected syscall, and again to exit it. It expires only if the
+/// tracee is frozen or its other threads interfere.
 const CALL_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Why a process could not be made to do something. Unless it has ended, it goes on as before.
+/// An error injecting syscalls into a process. Unless the process has exited, it resumes unchanged.
 #[derive(Debug, Error)]
 pub enum InjectError {
-    /// The thread that traces the process can't be started.
-    #[error("start a tracing thread")]
+    #[error("failed to spawn the tracer thread")]
     Thread(#[source] io::Error),
-    /// The process can't be traced. A debugger traces it, or its first thread has ended.
-    #[error("trace process {pid}")]
+    /// Attaching failed, because a debugger is tracing the process or its main thread has exited.
+    #[error("failed to attach to process {pid} with ptrace")]
     Seize {
-        /// The process.
         pid: i32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The process did not stop, or made no call after it had stopped. It is frozen, or in an uninterruptible wait.
-    #[error("process {pid} is frozen or busy: it did not stop in time")]
+    /// The process did not stop, or stopped but executed no syscall. It is frozen or in uninterruptible
+    /// sleep.
+    #[error("timed out waiting for process {pid} to stop: it is frozen or busy")]
     Busy {
-        /// The process.
         pid: i32,
     },
     /// The process runs 32-bit code.
     #[error("process {pid} is not a 64-bit process")]
     NotNative {
-        /// The process.
         pid: i32,
     },
-    /// None of the process's executable memory has a system call instruction.
-    #[error("process {pid} has no system call instruction")]
+    /// The process's executable memory contains no `syscall` instruction, or the chosen one was overwritten.
+    #[error("no usable syscall instruction found in process {pid}")]
     NoInstruction {
-        /// The process.
         pid: i32,
     },
-    /// The process ended during the visit.
-    #[error("process {pid} ended")]
+    #[error("process {pid} exited during syscall injection")]
     Ended {
-        /// The process.
         pid: i32,
     },
-    /// The process can't be steered, or its memory can't be reached.
-    #[error("{what} of process {pid}")]
+    /// A ptrace request or an access to the tracee's memory failed.
+    #[error("syscall injection into process {pid} failed to {what}")]
     Trace {
-        /// The process.
         pid: i32,
-        /// What was being done.
+        /// The failed operation, as a verb phrase.
         what: &'static str,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The process has made the call, and the call has failed.
-    #[error("call {number} in process {pid}")]
+    /// The process executed the injected syscall, which returned an error.
+    #[error("injected syscall {number} failed in process {pid}")]
     Call {
-        /// The process.
         pid: i32,
-        /// The call's number.
+        /// The syscall number.
         number: i64,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
-/// Stops the first thread of process `pid`, lets `errand` make calls with it, and lets it go on. The process gets as much
-/// time to stop as a restored one that has not run yet may need. [`visit_by_child`] is for processes that run.
+/// Stops the main thread of process `pid`, runs `errand` to inject syscalls into it, and resumes it. Uses the
+/// long stop timeout meant for restored processes that have not run yet; use [`visit_by_child`] for running
+/// processes.
 ///
 /// # Errors
-/// When the process can't be stopped, or `errand` fails. Unless the process has ended, it goes on as before.
+/// Fails if the process cannot be stopped or `errand` fails. Unless the process has exited, it resumes
+/// unchanged.
 pub fn visit<T, E>(pid: i32, errand: impl FnOnce(&mut Visit) -> Result<T, E> + Send) -> Result<T, E>
 where
     T: Send,
     E: From<InjectError> + Send,
 {
-    // A thread of its own traces the process, because all requests must come from the thread that has seized it. When that
-    // thread ends, the kernel also lets go of a process that was seized and never stopped. Nothing else does that.
+    // Trace from a dedicated thread, because all ptrace requests must come from the thread that seized the
+    // tracee. That thread's exit is also the only way to detach from a tracee that was seized but never
+    // stopped.
     std::thread::scope(|scope| {
         let tracer = std::thread::Builder::new()
             .name("inject".to_owned())
@@ -140,7 +136,7 @@ where
     })
 }
 
-/// Makes a whole visit. The calling thread must end afterwards.
+/// Runs a complete syscall injection session. The calling thread must exit afterwards.
 fn pay<T, E: From<InjectError>>(
     mut visit: Visit,
     patience: Duration,

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A process, as the container's user knows it.
+/// Identifies a process as seen from inside its container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Name {
-    /// The process id inside the container.
+    /// PID inside the container.
     pub pid: i32,
-    /// The name of its program.
+    /// Command name (`comm`).
     pub command: String,
 }
 

@@ -1,4 +1,4 @@
-//! Netlink (netlink(7)) in the network namespace of a container: sockets, and the frames of messages.
+//! Netlink sockets in a container's network namespace, and netlink message framing (netlink(7)).
 
 use std::fs::File;
 use std::io;
@@ -8,7 +8,7 @@ use std::thread;
 use nix::sched::{CloneFlags, setns};
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
 
-/// The length of the header that every message has.
+/// Length of the netlink message header (`struct nlmsghdr`).
 pub const HEADER: usize = 16;
 
 /// Opens the network namespace of a process.
@@ -16,7 +16,7 @@ pub fn namespace_of(pid: i32) -> io::Result<OwnedFd> {
     Ok(File::open(format!("/proc/{pid}/ns/net"))?.into())
 }
 
-/// Opens a socket in a network namespace. A thread of its own enters the namespace.
+/// Opens a netlink socket in a network namespace, using a temporary thread to enter the namespace.
 pub fn open(namespace: OwnedFd, protocol: Protocol) -> io::Result<OwnedFd> {
     let opening = thread::Builder::new().name("netlink".into()).spawn(move || {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
@@ -25,13 +25,13 @@ pub fn open(namespace: OwnedFd, protocol: Protocol) -> io::Result<OwnedFd> {
     opening.join().map_err(|_| io::Error::other("the thread that opens a netlink socket panicked"))?
 }
 
-/// A message with its header.
+/// Encodes a netlink message with its header.
 pub fn message(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(HEADER + body.len()).unwrap_or(u32::MAX);
     [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat()
 }
 
-/// An attribute with its header and its padding.
+/// Encodes a netlink attribute with its header and padding.
 pub fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
     let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();

@@ -1,29 +1,29 @@
-//! Sets of pages, as sorted ranges of addresses.
+//! Sets of memory pages, represented as sorted address ranges.
 //!
-//! All parts of this crate describe a process's memory by these sets: what is carried, present, written or dropped. The
-//! ranges of a set ascend, don't overlap and don't touch. So equal sets are equal values.
+//! The whole crate uses these sets to describe process memory: mappings, and present, dirty or discarded
+//! pages. The ranges of a set are sorted, disjoint and non-adjacent, so equal sets have equal
+//! representations.
 
 use serde::{Deserialize, Serialize};
 
 /// The size of a page in bytes.
 pub const PAGE_BYTES: u64 = 4096;
 
-/// Addresses from `start` up to but not including `end`, both multiples of [`PAGE_BYTES`].
+/// A half-open address range `start..end`, aligned to [`PAGE_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Span {
-    /// The first address.
     pub start: u64,
-    /// The end, which is not part of the range.
+    /// Exclusive.
     pub end: u64,
 }
 
-/// A set of pages.
+/// A set of memory pages, stored as sorted address ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Ranges(Vec<Span>);
 
 impl Span {
-    /// The pages that `start..end` touches.
+    /// Creates the smallest page-aligned range that contains `start..end`.
     #[must_use]
     pub fn new(start: u64, end: u64) -> Self {
         Self { start: start / PAGE_BYTES * PAGE_BYTES, end: end.div_ceil(PAGE_BYTES) * PAGE_BYTES }
@@ -41,7 +41,7 @@ impl Span {
         self.start >= self.end
     }
 
-    /// The part that both ranges have. It may be empty.
+    /// Returns the intersection of two ranges, which may be empty.
     #[must_use]
     pub fn intersect(self, other: Self) -> Self {
         Self { start: self.start.max(other.start), end: self.end.min(other.end) }
@@ -49,7 +49,7 @@ impl Span {
 }
 
 impl Ranges {
-    /// A set without pages.
+    /// Creates an empty set.
     #[must_use]
     pub const fn new() -> Self {
         Self(Vec::new())
@@ -78,13 +78,13 @@ impl Ranges {
         self.iter().map(Span::bytes).sum()
     }
 
-    /// Whether the set has the page at `address`.
+    /// Whether the set contains the page at `address`.
     #[must_use]
     pub fn contains(&self, address: u64) -> bool {
         self.0.get(self.first_ending_after(address)).is_some_and(|span| span.start <= address)
     }
 
-    /// Adds the pages of a range. This is fastest in ascending order.
+    /// Adds the pages of a range. Inserting in ascending order is fastest.
     pub fn insert(&mut self, span: Span) {
         if span.is_empty() {
             return;
@@ -93,7 +93,7 @@ impl Ranges {
             self.0.push(span);
             return;
         }
-        // The new range is joined with all ranges that it overlaps or touches.
+        // Merge the new range with all overlapping or adjacent ranges.
         let from = self.0.partition_point(|have| have.end < span.start);
         let to = from + self.0[from..].partition_point(|have| have.start <= span.end);
         let touched = &self.0[from..to];
@@ -116,7 +116,7 @@ impl Ranges {
         self.0.splice(from..to, rest);
     }
 
-    /// The pages that at least one of both sets has.
+    /// Returns the pages that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let (mut left, mut right) = (self.iter().peekable(), other.iter().peekable());
@@ -132,7 +132,7 @@ impl Ranges {
         merged
     }
 
-    /// The pages that both sets have.
+    /// Returns the pages that are in both sets.
     #[must_use]
     pub fn intersect(&self, other: &Self) -> Self {
         let (mut left, mut right) = (self.iter().peekable(), other.iter().peekable());
@@ -148,7 +148,7 @@ impl Ranges {
         common
     }
 
-    /// The pages that `other` hasn't.
+    /// Returns the pages that are in `self` but not in `other`.
     #[must_use]
     pub fn subtract(&self, other: &Self) -> Self {
         let mut rest = Self::new();
@@ -176,7 +176,7 @@ impl Ranges {
             .map(move |have| have.intersect(span))
     }
 
-    /// Adds a range that starts no earlier than the last one.
+    /// Appends a range, which must not start before the last one.
     fn append(&mut self, span: Span) {
         match self.0.last_mut() {
             _ if span.is_empty() => {}
@@ -223,7 +223,7 @@ mod tests {
         spans.iter().copied().map(span).collect()
     }
 
-    /// The pages, after checking that the value is in its one form.
+    /// Converts to a set of page numbers, asserting that the ranges are in canonical form.
     fn model(ranges: &Ranges) -> BTreeSet<u64> {
         assert!(ranges.iter().all(|span| !span.is_empty()));
         assert!(ranges.0.windows(2).all(|pair| pair[0].end < pair[1].start), "{ranges:?}");

@@ -16,12 +16,12 @@ pub mod terminal;
 pub mod timer;
 pub mod uffd;
 
-/// Whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`). Sockets of other kinds answer with an error.
+/// Returns whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`). Fails for non-TCP sockets.
 pub fn is_in_repair(socket: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(tcp_option(socket, libc::TCP_REPAIR)? != 0)
 }
 
-/// For how many seconds a listener leaves silent clients to the kernel (tcp(7), `TCP_DEFER_ACCEPT`).
+/// Returns a listener's `TCP_DEFER_ACCEPT` period in seconds (tcp(7)).
 pub fn deferred_seconds(socket: BorrowedFd<'_>) -> io::Result<u32> {
     tcp_option(socket, libc::TCP_DEFER_ACCEPT).map(i32::unsigned_abs)
 }
@@ -32,8 +32,8 @@ fn tcp_option(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<libc::c
     Ok(libc::c_int::from_ne_bytes(value))
 }
 
-/// Whether the kernel speaks another protocol on top of a TCP socket, such as TLS (`TCP_ULP` of linux/tcp.h). The answer is
-/// no for sockets of other kinds, and on kernels without such protocols.
+/// Returns whether a TCP socket has an upper layer protocol such as TLS (`TCP_ULP` in linux/tcp.h). Returns
+/// false for non-TCP sockets and on kernels without ULP support.
 pub fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
     const TCP_ULP: libc::c_int = 31;
     // The value of `TCP_ULP_NAME_MAX` in net/tcp.h.
@@ -41,7 +41,8 @@ pub fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
     socket::get(socket, (libc::IPPROTO_TCP, TCP_ULP), &mut name).is_ok() && name[0] != 0
 }
 
-/// How many bytes a socket was given to send that its peer hasn't acknowledged yet (tcp(7), `SIOCOUTQ`).
+/// Returns the number of bytes in a socket's send queue that the peer hasn't acknowledged (tcp(7),
+/// `SIOCOUTQ`).
 pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<libc::c_int> {
     let mut bytes: libc::c_int = 0;
     // SAFETY: `bytes` outlives the call, and the kernel writes one int. `SIOCOUTQ` has the value of `TIOCOUTQ`.

@@ -1,8 +1,8 @@
-//! Waiting until nobody outside of a container traces its processes any more.
+//! Waits until no process outside a container is ptracing the container's processes.
 //!
-//! CRIU outlives the agent that started it. It traces the container's threads until it has noticed that the agent is gone.
-//! When it lets go, it freezes the cgroup again, because it found it frozen. So the agent's successor waits for that before
-//! it thaws the container (see [`crate::freezer`]).
+//! CRIU outlives the agent that started it and keeps tracing the container's threads until it notices that
+//! the agent is gone. On detaching, it refreezes the cgroup, because it found it frozen. A restarted agent
+//! must wait for that before thawing the container (see [`crate::freezer`]).
 
 use std::fs;
 use std::path::Path;
@@ -13,31 +13,27 @@ use thiserror::Error;
 
 use crate::freezer::{Freezer, FreezerError};
 
-/// The pause between two looks.
+/// Interval between checks for remaining tracers.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Why a container can't be thawed yet.
+/// An error waiting for external tracers to detach. The container must not be thawed yet.
 #[derive(Debug, Error)]
 pub enum TracedError {
-    /// The container's processes can't be listed.
-    #[error("list the container's processes")]
+    #[error("failed to list the container's processes")]
     List(#[source] FreezerError),
-    /// A process outside of the container still traces one of its threads.
-    #[error("process {tracer} still holds process {pid} of the container after {waited_ms} ms")]
+    /// A process outside the container is still tracing one of the container's threads.
+    #[error("timed out after {waited_ms} ms waiting for tracer {tracer} to detach from container process {pid}")]
     Held {
-        /// The traced process.
         pid: i32,
-        /// The process that traces it.
         tracer: i32,
-        /// How long was waited.
         waited_ms: u128,
     },
 }
 
-/// Waits until nobody outside of a container traces any of its threads. Safe to repeat.
+/// Waits until no process outside a container traces any of the container's threads. Idempotent.
 ///
 /// # Errors
-/// When a thread is still traced after `patience`, or the processes can't be listed.
+/// Fails if a thread is still traced after `patience`, or the processes cannot be listed.
 pub fn wait_untraced(freezer: &Freezer, patience: Duration) -> Result<(), TracedError> {
     let begun = Instant::now();
     loop {
@@ -52,7 +48,7 @@ pub fn wait_untraced(freezer: &Freezer, patience: Duration) -> Result<(), Traced
     }
 }
 
-/// The process ids of those who trace a process's threads. A process that has ended has no threads.
+/// Returns the PIDs of the tracers of a process's threads. Empty if the process has exited.
 fn tracers(pid: i32) -> Vec<i32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     threads.filter_map(|thread| tracer(&thread.path().join("status"))).collect()

@@ -1,13 +1,13 @@
-//! Lists a process's mappings with their flags, without looking at its pages.
+//! Lists a process's memory mappings (VMAs) and their flags without walking its page tables.
 //!
-//! CRIU reads `/proc/PID/smaps`, and uses one line for each mapping: `VmFlags`. For the other lines the kernel looks at
-//! every page, which takes 30 to 50 ms per GiB while the container is frozen. `/proc/PID/maps` is cheap and has everything
-//! but the flags. A BPF iterator reads the flags from the kernel's own list, and this module puts them below the lines of
-//! `maps`.
+//! CRIU reads `/proc/PID/smaps` only for the `VmFlags` line of each mapping. To produce the other lines, the
+//! kernel visits every page, which adds 30 to 50 ms of freeze time per GiB. `/proc/PID/maps` is cheap and has
+//! everything except the flags. This module reads the flags from the kernel's VMA list with a BPF iterator
+//! and appends them to the lines of `maps`.
 //!
-//! The kernel doesn't guarantee the names of the flags. So they are first compared with what the kernel says about this
-//! process. If there is any doubt (no BPF, an unknown flag, mappings that don't match), this module gives no answer, and
-//! CRIU reads the real file.
+//! Flag names aren't a stable kernel interface, so the result is first checked against this process's real
+//! `smaps`. In case of any doubt (no BPF, an unknown flag, mismatched mappings), this module returns an error
+//! and CRIU reads the real file.
 
 use std::fs;
 use std::io;
@@ -22,21 +22,21 @@ pub use flags::NAMES;
 pub use walk::Mapping;
 use walk::Walker;
 
-/// A mapping that isn't in the kernel's list of the process's mappings, because it belongs to the kernel.
+/// The only mapping in `maps` that is missing from the process's VMA list, because it belongs to the kernel.
 const VSYSCALL: &str = "[vsyscall]";
 
-/// Finds out whether this works here. That takes time once, best while nothing is frozen.
+/// Loads and self-tests the BPF iterator. This is slow the first time, so call it before anything is frozen.
 pub fn prepare() {
     walker();
 }
 
-/// The parts of a process's `smaps` that CRIU needs.
+/// Synthesizes the parts of a process's `smaps` that CRIU needs.
 pub fn smaps(pid: i32) -> io::Result<String> {
     let walker = walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?;
     compose(pid, walker)
 }
 
-/// A process's mappings without the names of their files, on which the kernel spends most of the time for `maps`.
+/// Lists a process's mappings without file names, which account for most of the cost of reading `maps`.
 pub fn list(pid: i32) -> io::Result<Vec<Mapping>> {
     walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?.walk(pid)
 }
@@ -62,8 +62,8 @@ fn compose(pid: i32, walker: &Walker) -> io::Result<String> {
     if mappings.next().is_some() { Err(unlike()) } else { Ok(text) }
 }
 
-/// Whether our names for the flags of this process's mappings are those of the kernel. Other threads may change the
-/// mappings meanwhile.
+/// Returns whether the synthesized `smaps` of this process matches the kernel's. Retries, because other
+/// threads may change the mappings concurrently.
 fn knows_itself(walker: &Walker) -> io::Result<bool> {
     let me = std::process::id().cast_signed();
     for _ in 0..5 {
@@ -80,14 +80,14 @@ fn knows_itself(walker: &Walker) -> io::Result<bool> {
 }
 
 fn unlike() -> io::Error {
-    io::Error::other("the kernel's list of mappings is unlike its text")
+    io::Error::other("the mappings from the BPF iterator do not match /proc/PID/maps")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Where the kernel has such iterators, as every kernel does that we are made for.
+    /// Runs only as root on a kernel with BTF. All supported kernels have the VMA iterator.
     #[test]
     fn our_own_mappings_have_the_flags_that_the_kernel_says() {
         if fs::exists("/sys/kernel/btf/vmlinux").unwrap() && nix::unistd::geteuid().is_root() {

@@ -1,4 +1,4 @@
-//! What Dray does at each step at which a restoring CRIU waits.
+//! Handles CRIU's notifications during a restore.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use checkpoint_inspect::spec::RestoreSpec;
 use checkpoint_inspect::verify::{Expected, Reading, VerifyError};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
 
-/// What is known of the images before CRIU reads them.
+/// State derived from the dump manifest and image validation before CRIU reads the images.
 pub(super) struct Checkpoint {
     /// The file locks that the container's processes held when they were dumped.
     pub(super) locks: Vec<HeldLock>,
@@ -27,22 +27,22 @@ pub(super) struct Checkpoint {
     pub(super) tightened: BTreeSet<Tightened>,
 }
 
-/// The state of one restore.
+/// The state of a restore in progress.
 pub(super) struct Run<'a> {
     spec: &'a RestoreSpec,
     checkpoint: Checkpoint,
     reading: Option<Reading>,
     expected: Option<Expected>,
-    /// Why the verification has failed.
+    /// The verification error, if verification failed.
     finding: Option<VerifyError>,
-    /// Whether the container has been thawed. It doesn't need CRIU any more then.
+    /// Whether the container has been thawed, after which it no longer depends on CRIU.
     is_released: bool,
     criu: i32,
-    /// The init of the task's main container, and what is shared with it.
+    /// Init PID of the task's main container, and the namespaces shared with it.
     joins: Option<(i32, Shares)>,
     joining: Option<Joining>,
-    /// Makes moves between cgroups quick until the init is in its cgroups. Later hooks may fork, and need a process without
-    /// other threads.
+    /// Keeps cgroup attaches fast until init is in its cgroups. Dropped then, because later hooks may fork
+    /// and need a single-threaded process.
     moves: Option<QuickMoves>,
     hook: &'a mut dyn FnMut(Notification) -> Answer,
     init: Option<i32>,
@@ -51,7 +51,7 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// `main` is the init of the container whose namespaces this one shares.
+    /// `main` is the init PID of the container whose namespaces the restored container shares.
     pub(super) fn new(
         spec: &'a RestoreSpec,
         checkpoint: Checkpoint,
@@ -76,7 +76,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Takes CRIU's last word. A container that wasn't released is killed.
+    /// Finishes the restore with CRIU's final result. If CRIU failed before the container was thawed, kills
+    /// the container.
     pub(super) fn end(mut self, result: Result<(), SessionError>) -> Result<Restored, RestoreError> {
         self.phases.resume = self.lap();
         let Some(cause) = result.err().filter(|_| !self.is_released) else {
@@ -153,10 +154,10 @@ impl<'a> Run<'a> {
     }
 
     fn init(&self) -> Result<i32, Refused> {
-        self.init.ok_or_else(|| Refused::because("CRIU did not name the restored init"))
+        self.init.ok_or_else(|| Refused::because("CRIU did not report the PID of the restored init"))
     }
 
-    /// Finds out what the container must have.
+    /// Loads the expected state against which the restored container is verified.
     fn expect(&mut self) -> Answer {
         let (init, freezer) = (self.init()?, self.freezer()?);
         let expected = self.reading.take().map(|reading| reading.end(init, &freezer, self.spec.verify));
@@ -170,7 +171,7 @@ impl<'a> Run<'a> {
 
     fn verify(&mut self) -> Answer {
         let expected =
-            self.expected.as_mut().ok_or_else(|| Refused::because("CRIU has left out post-restore"))?;
+            self.expected.as_mut().ok_or_else(|| Refused::because("CRIU skipped the post-restore notification"))?;
         expected
             .verify(self.spec, &self.checkpoint.tightened)
             .map_err(|error| refusal(self.finding.insert(error)))
@@ -182,18 +183,20 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// After `post-restore` CRIU doesn't kill the container when it is refused. If this fails, the container stays frozen.
+    /// Kills the container, which CRIU no longer does on a refusal after `post-restore`. If this fails, the
+    /// container stays frozen.
     fn kill_all(&self) {
         let _frozen = self.freezer().map(|freezer| freezer.kill_all());
     }
 
-    /// At `pre-resume` CRIU goes on whatever it is told, and would wait for ever for processes that were killed.
+    /// Kills the container and CRIU. At `pre-resume`, CRIU ignores a refusal and would wait forever for the
+    /// killed processes.
     fn kill_with_criu(&self) {
         self.kill_all();
         let _ended = kill(Pid::from_raw(self.criu), Signal::SIGKILL);
     }
 
-    /// Brings the init into the namespaces that it shares with another container.
+    /// Makes the restored init join the namespaces that it shares with the task's main container.
     fn join(&mut self, event: &Event) -> io::Result<()> {
         let Some((main, shares)) = self.joins else { return Ok(()) };
         if *event == Event::PreRestore {
@@ -202,8 +205,8 @@ impl<'a> Run<'a> {
         self.joining.take_if(|_| *event == Event::SetupNamespaces).map_or(Ok(()), Joining::end)
     }
 
-    /// Has the processes take the file locks that CRIU has lost. None of them has run yet, and CRIU closes no file of
-    /// theirs any more.
+    /// Makes the processes reacquire the file locks that CRIU lost. At `post-restore`, none of them has run
+    /// yet, and CRIU no longer closes any of their files.
     fn give_locks_back(&self) -> Answer {
         if self.checkpoint.locks.is_empty() {
             return Ok(());
@@ -211,7 +214,7 @@ impl<'a> Run<'a> {
         locks::give_back(&self.checkpoint.locks, &self.freezer()?).map_err(|error| refusal(&error))
     }
 
-    /// Puts the init into the container's cgroups. It has no children yet: they will be born there.
+    /// Places init in the container's cgroups. It has no children yet, so they will inherit the cgroups.
     fn enter_cgroups(&mut self) -> Answer {
         let init = self.init()?;
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
@@ -229,13 +232,13 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Kills the init that a killed CRIU has left behind. It is a child of ours then and would wait for ever. If CRIU lived
-/// long enough to reap it, its process id may belong to another process.
+/// Kills the init orphaned by a killed CRIU, which is now our child and would wait forever. Checks that it is
+/// our child first: if CRIU already reaped it, its PID may have been reused.
 fn kill_orphan(cause: &SessionError, init: Option<i32>) {
     let (SessionError::Gone { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else { return };
     let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     if waitid(Id::Pid(init), look).is_ok() {
-        // The init may have died together with CRIU, which is fine.
+        // Init may already have died together with CRIU.
         let _gone = kill(init, Signal::SIGKILL);
     }
 }

@@ -1,16 +1,16 @@
-//! A program of which one thread can't be stopped.
-#![expect(unsafe_code, reason = "no safe call makes a child that its parent waits for so")]
+//! A test process with one thread that ptrace can't stop.
+#![expect(unsafe_code, reason = "there is no safe wrapper for clone with CLONE_VFORK")]
 
 use std::thread;
 
-/// Has one thread wait, as in a vfork(2), for a child that stays; the child ends with the parent.
+/// Blocks one thread in a vfork(2)-style wait for a child that exits only when the parent dies.
 pub fn run(ready: impl Fn()) {
     thread::spawn(|| {
         let flags = libc::CLONE_VFORK | libc::SIGCHLD;
-        // SAFETY: the child has memory of its own, and makes system calls only.
+        // SAFETY: the child has its own address space, and only makes syscalls.
         if unsafe { libc::syscall(libc::SYS_clone, flags, 0, 0, 0, 0) } == 0 {
             loop {
-                // SAFETY: neither touches memory.
+                // SAFETY: neither call accesses memory.
                 unsafe {
                     libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
                     libc::pause();

@@ -1,4 +1,4 @@
-//! A program to whose memory a device writes.
+//! A test process that reads with `O_DIRECT`, so that a device writes to its memory.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, stdin};
@@ -7,12 +7,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 const PAGE: usize = 4096;
 const PAGES: usize = 64;
 
-/// A page as aligned as a device wants it.
+/// A page-aligned buffer, as direct I/O requires.
 #[derive(Clone)]
 #[repr(align(4096))]
 struct Page([u8; PAGE]);
 
-/// Reads other contents into the same memory, from then on.
+/// Reads changing content into the same buffer in an endless loop.
 pub fn read_again_and_again(ready: impl Fn()) {
     let (file, mut buffer) = (contents(), vec![Page([0; PAGE]); PAGES / 2]);
     ready();
@@ -21,7 +21,7 @@ pub fn read_again_and_again(ready: impl Fn()) {
     }
 }
 
-/// Reads once for each line it is told.
+/// Reads into the buffer once per line on stdin.
 pub fn read_when_told(ready: impl Fn()) {
     let (file, mut buffer) = (contents(), vec![Page([0; PAGE]); PAGES / 2]);
     ready();
@@ -36,11 +36,11 @@ fn read(file: &File, buffer: &mut [Page], from: usize) {
     }
 }
 
-/// A file without a name, to be read past the page cache.
+/// Creates an unlinked file with test data, opened with `O_DIRECT`.
 fn contents() -> File {
     let named = tempfile::NamedTempFile::new_in("/var/tmp").expect("a file");
     for page in 0..PAGES {
-        let filled = [u8::try_from(page).expect("few") + 1; PAGE];
+        let filled = [u8::try_from(page).expect("fits in a byte") + 1; PAGE];
         named.as_file().write_all_at(&filled, (page * PAGE) as u64).expect("write");
     }
     named.as_file().sync_all().expect("sync");

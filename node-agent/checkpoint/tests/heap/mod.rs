@@ -1,11 +1,11 @@
-//! A heap that can be kept from the children of this process.
-#![expect(unsafe_code, reason = "it is an allocator")]
+//! A global allocator that can abort forked children that use the heap.
+#![expect(unsafe_code, reason = "implementing GlobalAlloc is unsafe")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::process::{abort, id};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The process that may use it; 0: all.
+/// PID of the only process that may use the heap, or 0 for any process.
 static OWNER: AtomicU32 = AtomicU32::new(0);
 
 #[global_allocator]
@@ -13,17 +13,17 @@ static HEAP: Heap = Heap;
 
 struct Heap;
 
-// SAFETY: the system's allocator does all of it.
+// SAFETY: all calls are forwarded to the system allocator.
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         check();
-        // SAFETY: the caller's promises are those that it wants.
+        // SAFETY: the caller upholds the same contract that `System.alloc` requires.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
         check();
-        // SAFETY: as above; it comes from there.
+        // SAFETY: the caller upholds the contract of `dealloc`, and `memory` was allocated by `System`.
         unsafe { System.dealloc(memory, layout) }
     }
 }
@@ -35,7 +35,7 @@ fn check() {
     }
 }
 
-/// From now on a child of this process dies if it uses the heap.
+/// Makes any forked child of this process abort if it uses the heap.
 pub fn refuse_to_others() {
     OWNER.store(id(), Ordering::Relaxed);
 }

@@ -1,4 +1,4 @@
-//! A file mapped shared, which is written without the kernel noticing each time.
+//! A `MAP_SHARED` file mapping, for writes that don't always update the file's timestamps.
 #![expect(unsafe_code, reason = "mappings have no safe wrapper")]
 
 use std::fs::File;
@@ -6,14 +6,14 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::ptr::{NonNull, null_mut};
 
-/// A mapping of the beginning of a file. Written only where the file has been when it was mapped; the mutator never
-/// makes a file shorter that it has mapped.
+/// A shared mapping of a file's content at the time it was mapped. The file must not be truncated while it is
+/// mapped.
 pub(crate) struct Mapping {
     at: NonNull<u8>,
     length: usize,
 }
 
-// SAFETY: the mapping belongs to its owner alone; nothing in it is tied to a thread.
+// SAFETY: the mapping is exclusively owned, and has no thread affinity.
 unsafe impl Send for Mapping {}
 
 impl Mapping {
@@ -26,10 +26,10 @@ impl Mapping {
         (at != libc::MAP_FAILED).then_some(Self { at: NonNull::new(at.cast())?, length })
     }
 
-    /// Reads and writes one byte.
+    /// XORs the byte at `offset` (modulo the length) with `value`.
     pub(crate) fn poke(&mut self, offset: usize, value: u8) {
         let offset = offset % self.length;
-        // SAFETY: within the mapping, whose file is not made shorter while it is mapped.
+        // SAFETY: the offset is within the mapping, and the file isn't truncated while mapped.
         unsafe {
             let at = self.at.add(offset);
             at.write_volatile(at.read_volatile() ^ value);

@@ -1,6 +1,6 @@
-//! Reads the private memory of a process that stands still into a store, as a source would.
+//! Copies the private memory of a stopped process into a page store, as a migration source would.
 
-#![allow(dead_code, reason = "every test file uses another part")]
+#![allow(dead_code, reason = "each test binary uses a different subset")]
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use container_checkpoint::{PAGE_BYTES, Ranges, Span, Store};
 
-/// What is in the pages that `pid` has.
+/// Returns the content of each present private page of `pid`, by address.
 pub(crate) fn contents(pid: i32) -> BTreeMap<u64, Vec<u8>> {
     let memory = File::open(format!("/proc/{pid}/mem")).expect("memory");
     let pages = |span: Span| (span.start..span.end).step_by(4096);
@@ -20,7 +20,7 @@ pub(crate) fn contents(pid: i32) -> BTreeMap<u64, Vec<u8>> {
     present(pid, &private_memory(pid)).into_iter().flat_map(pages).map(read).collect()
 }
 
-/// Stores what `pid` (`process` in its container) has, and returns its mappings.
+/// Stores the private memory of host PID `pid` under container PID `process`, and returns its mappings.
 pub(crate) fn take(pid: i32, process: u32, store: &mut Store) -> Ranges {
     let mappings = private_memory(pid);
     let memory = File::open(format!("/proc/{pid}/mem")).expect("memory");
@@ -31,7 +31,7 @@ pub(crate) fn take(pid: i32, process: u32, store: &mut Store) -> Ranges {
             store_all_but_zeros(process, start, pages, store);
         }
     }
-    store.set_carried(process, mappings.clone()).expect("few");
+    store.set_carried(process, mappings.clone()).expect("within the range limit");
     mappings
 }
 
@@ -55,7 +55,8 @@ fn private_memory(pid: i32) -> Ranges {
     maps.lines().filter_map(span).collect()
 }
 
-/// The pages with content, as proc_pid_pagemap(5) says, in pieces of a megabyte at most. Guard pages (bit 58) have none.
+/// Returns the present pages according to proc_pid_pagemap(5), in ranges of at most 1 MiB. Guard pages
+/// (bit 58) are excluded.
 fn present(pid: i32, mappings: &Ranges) -> Vec<Span> {
     let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("page map");
     let mut found = Ranges::new();
@@ -76,7 +77,7 @@ fn present(pid: i32, mappings: &Ranges) -> Vec<Span> {
     found.iter().flat_map(pieces).collect()
 }
 
-/// What a process is called in its container.
+/// Translates a host PID to the PID in the container.
 pub(crate) fn number_inside(pid: i32) -> u32 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
     let line = status.lines().find(|line| line.starts_with("NSpid:")).expect("NSpid");

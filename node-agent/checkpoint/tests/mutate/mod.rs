@@ -1,4 +1,4 @@
-//! A program that does to its memory all that programs do, at random.
+//! A test process that randomly writes, maps, unmaps, remaps and protects its memory, and forks and execs.
 #![expect(unsafe_code, reason = "mapping and unmapping memory has no safe wrapper")]
 
 use std::ffi::c_void;
@@ -16,19 +16,19 @@ use rustix::mm::{madvise, mlock, mmap, mmap_anonymous, mprotect, mremap, munmap}
 
 const PAGE: usize = 4096;
 
-/// Names the number the randomness begins with.
+/// Environment variable with the RNG seed.
 pub const SEED: &str = "DRAY_TEST_SEED";
 
-/// Set for a child's program: it makes no processes, and ends.
+/// Environment variable set in an exec'd child, which then spawns no processes and exits soon.
 const LEAF: &str = "DRAY_TEST_LEAF";
 
-/// The most pages a mapping is made with: two huge pages.
+/// Maximum initial size of a mapping in pages: two huge pages.
 const MOST: usize = 1024;
 
 /// `MADV_GUARD_INSTALL`.
 const GUARD: libc::c_int = 102;
 
-/// Some threads at it, until killed.
+/// Mutates memory on three threads until the process is killed.
 pub fn run(ready: impl FnOnce()) -> ! {
     let seed: u64 = std::env::var(SEED).ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     for number in 1..3 {
@@ -41,10 +41,11 @@ pub fn run(ready: impl FnOnce()) -> ! {
     }
     ready();
     Mutator::new(seed).run(Some(seed));
-    unreachable!("it never ends")
+    unreachable!("the mutator never returns")
 }
 
-/// Does what it reads to 64 pages of which the first 32 have been written: `write N`, `drop N`, `read N`.
+/// Maps 64 pages, writes the first 32, and then executes commands from stdin: `write N`, `drop N` or
+/// `read N`.
 pub fn obey(say: impl Fn(&str)) {
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
@@ -54,7 +55,7 @@ pub fn obey(say: impl Fn(&str)) {
     own.mappings.push(mapping);
     let touch = |page: usize, write: bool| {
         let at = ptr::with_exposed_provenance_mut::<u8>(mapping.start + page * PAGE);
-        // SAFETY: within the mapping above.
+        // SAFETY: the address is within the mapping created above.
         unsafe {
             if write {
                 at.write_volatile(7);
@@ -67,7 +68,7 @@ pub fn obey(say: impl Fn(&str)) {
     say("ready");
     say(&mapping.start.to_string());
     for line in std::io::stdin().lines().map_while(Result::ok) {
-        let (order, page) = line.split_once(' ').expect("an order");
+        let (order, page) = line.split_once(' ').expect("a command");
         let page: usize = page.parse().expect("a page");
         match order {
             "write" => touch(page, true),
@@ -78,7 +79,7 @@ pub fn obey(say: impl Fn(&str)) {
     }
 }
 
-/// One thread's memory.
+/// Randomly mutates the mappings and heap allocations owned by one thread.
 struct Mutator {
     random: StdRng,
     mappings: Vec<Mapping>,
@@ -90,7 +91,7 @@ struct Mapping {
     start: usize,
     pages: usize,
     writable: bool,
-    /// How far it may grow.
+    /// Maximum size to which the mapping may grow, in pages.
     pages_max: usize,
 }
 
@@ -99,7 +100,7 @@ impl Mutator {
         Self { random: StdRng::seed_from_u64(seed), mappings: Vec::new(), heap: Vec::new() }
     }
 
-    /// Only the first thread may make processes.
+    /// Mutates memory forever. Only the main thread passes a `seed`, which enables fork and exec.
     fn run(&mut self, seed: Option<u64>) {
         for round in 0_u64.. {
             for _ in 0..self.random.random_range(1..30) {
@@ -132,8 +133,8 @@ impl Mutator {
     }
 
     fn map(&mut self) {
-        let file = self.random.random_ratio(1, 4).then(|| File::open("/proc/self/exe").expect("a program"));
-        // Beyond a file's end lies SIGBUS, and this program is short once it is stripped.
+        let file = self.random.random_ratio(1, 4).then(|| File::open("/proc/self/exe").expect("the test binary"));
+        // Accessing a mapping past the end of its file raises SIGBUS, and a stripped test binary is small.
         let file_pages = file
             .as_ref()
             .map(|file| usize::try_from(file.metadata().expect("a size").len()).expect("a size") / PAGE);
@@ -144,7 +145,7 @@ impl Mutator {
             self.random.random_range(1..80)
         };
         let access = ProtFlags::READ | ProtFlags::WRITE;
-        // Often where one has just been.
+        // Hint at a nearby address, which often reuses a recently unmapped range.
         let hint = self.mappings.last().map_or(0, |last| last.start.wrapping_sub(pages * PAGE));
         let (hint, length) = (ptr::without_provenance_mut(hint), pages * PAGE);
         let offset = PAGE as u64 * self.random.random_range(0..100);
@@ -177,7 +178,7 @@ impl Mutator {
         for page in self.some_pages(mapping) {
             let word: u64 = if zeros { 0 } else { self.random.next_u64() };
             let offset = page * PAGE + self.random.random_range(0..PAGE / 8) * 8;
-            // SAFETY: within a mapping of this thread's own that is writable; nobody else has it.
+            // SAFETY: the address is within a writable mapping that this thread owns exclusively.
             unsafe { ptr::with_exposed_provenance_mut::<u64>(mapping.start + offset).write_volatile(word) };
         }
     }
@@ -185,7 +186,7 @@ impl Mutator {
     fn read(&mut self, at: usize) {
         let mapping = self.mappings[at];
         for page in self.some_pages(mapping).take_while(|_| mapping.writable) {
-            // SAFETY: within a mapping of this thread's own that is readable.
+            // SAFETY: the address is within a readable mapping that this thread owns.
             black_box(unsafe {
                 ptr::with_exposed_provenance::<u64>(mapping.start + page * PAGE).read_volatile()
             });
@@ -201,16 +202,18 @@ impl Mutator {
 
     fn advise(&self, mapping: Mapping, pages: std::ops::Range<usize>, advice: Advice) {
         let start = ptr::with_exposed_provenance_mut(mapping.start + pages.start * PAGE);
-        // SAFETY: within a mapping of this thread's own, whose content nobody relies on. Locked memory refuses.
+        // SAFETY: the range is within a mapping that this thread owns, and nothing relies on its content. The
+        // call fails for locked memory.
         let _refused = unsafe { madvise(start, pages.len() * PAGE, advice) };
     }
 
-    /// All of it, or its end.
+    /// Unmaps a whole mapping, or its tail.
     fn unmap(&mut self, at: usize) {
         let mapping = self.mappings.swap_remove(at);
         let kept = self.random.random_range(0..mapping.pages);
         let start = ptr::with_exposed_provenance_mut(mapping.start + kept * PAGE);
-        // SAFETY: part of a mapping of this thread's own; only the rest is remembered.
+        // SAFETY: the range is part of a mapping that this thread owns, and only the remainder is used
+        // afterwards.
         unsafe { munmap(start, (mapping.pages - kept) * PAGE) }.expect("munmap");
         if kept > 0 {
             self.mappings.push(Mapping { pages: kept, ..mapping });
@@ -221,9 +224,9 @@ impl Mutator {
         let mapping = self.mappings[at];
         let pages = (mapping.pages + self.random.random_range(1..20)).min(mapping.pages_max);
         let start = ptr::with_exposed_provenance_mut::<c_void>(mapping.start);
-        // SAFETY: a mapping of this thread's own, remembered by its new address only.
+        // SAFETY: this thread owns the mapping, and uses only its new address afterwards.
         let moved = unsafe { mremap(start, mapping.pages * PAGE, pages * PAGE, MremapFlags::MAYMOVE) };
-        // Mappings that consist of several can't be moved as one.
+        // mremap fails if the range has been split into several VMAs.
         if let Ok(start) = moved {
             self.mappings[at] = Mapping { start: start.addr(), pages, ..mapping };
         }
@@ -238,11 +241,11 @@ impl Mutator {
             MprotectFlags::empty()
         };
         let start = ptr::with_exposed_provenance_mut(mapping.start);
-        // SAFETY: a mapping of this thread's own, which is not touched while it may not be.
+        // SAFETY: this thread owns the mapping, and doesn't access it while it is protected.
         unsafe { mprotect(start, mapping.pages * PAGE, access) }.expect("mprotect");
     }
 
-    /// Locks, or has a last page that may not be touched.
+    /// Locks a mapping in memory, or turns its last page into a guard page.
     fn exotic(&mut self, at: usize) {
         let mapping = self.mappings[at];
         let start = ptr::with_exposed_provenance_mut::<c_void>(mapping.start);
@@ -251,7 +254,8 @@ impl Mutator {
             let _refused = unsafe { mlock(start, mapping.pages * PAGE) };
         } else if mapping.pages > 1 {
             let last = ptr::with_exposed_provenance_mut::<c_void>(mapping.start + (mapping.pages - 1) * PAGE);
-            // SAFETY: the last page of a mapping of this thread's own; it is remembered no longer, and stays for ever.
+            // SAFETY: this is the last page of a mapping that this thread owns. It is never accessed or
+            // unmapped again.
             unsafe { libc::madvise(last, PAGE, GUARD) };
             self.mappings[at].pages -= 1;
         }
@@ -266,7 +270,8 @@ impl Mutator {
         self.heap.push(vec![self.random.random(); bytes]);
     }
 
-    /// A child by fork that goes on for a while, another program by vfork, or this process becomes another program.
+    /// At random: forks a short-lived child, spawns another binary with vfork, re-executes this process, or
+    /// does nothing.
     fn process(&mut self, seed: u64) {
         match self.random.random_range(0..12) {
             0 => drop(again(seed).exec_now()),
@@ -277,7 +282,8 @@ impl Mutator {
     }
 
     fn fork(&mut self, seed: u64) {
-        // SAFETY: the child only writes to memory that this thread has, makes system calls, and ends without unwinding.
+        // SAFETY: the child only writes to this thread's mappings, makes syscalls, and exits without
+        // unwinding.
         match unsafe { libc::fork() } {
             0 => {
                 for _ in 0..200 {
@@ -288,11 +294,11 @@ impl Mutator {
                 if seed.is_multiple_of(3) {
                     again(seed).env(LEAF, "1").exec_now();
                 }
-                // SAFETY: ends the child without running anything that belongs to the parent.
+                // SAFETY: `_exit` terminates the child without running any of the parent's cleanup.
                 unsafe { libc::_exit(0) }
             }
             child => drop(thread::spawn(move || {
-                // SAFETY: waits for a child of ours, and writes nothing.
+                // SAFETY: this waits for our own child, and passes no status pointer.
                 unsafe { libc::waitpid(child, ptr::null_mut(), 0) }
             })),
         }
@@ -315,7 +321,7 @@ fn again(seed: u64) -> Command {
     command
 }
 
-/// Uses that many pages of stack.
+/// Recurses to use about `pages` pages of stack.
 fn deep(pages: usize, fill: u8) -> u8 {
     let page = black_box([fill; PAGE]);
     if pages == 0 { page[7] } else { deep(pages - 1, fill.wrapping_add(1)).wrapping_add(page[11]) }

@@ -1,4 +1,4 @@
-//! Changes a tree at random, in every way in which a program could.
+//! Randomly changes a directory tree, in every way that an application could.
 #![expect(clippy::cast_possible_truncation, reason = "random numbers are small")]
 
 use std::fs::{self, File, Permissions};
@@ -14,14 +14,15 @@ use rustix::fs::{
 
 use crate::mapping::Mapping;
 
-/// A device number without a driver (Documentation/admin-guide/devices.rst: local use): nothing can be written to it.
+/// Major number for test device nodes, assumed to have no driver so that nothing can be written to them.
 const UNUSED_MAJOR: u32 = 250;
 
-/// Makes one change after the other. What can't be done (a name is missing, is taken, is of another kind) isn't.
+/// Applies random changes to a directory tree. Changes that fail, for example because a path is missing or
+/// has the wrong type, are skipped.
 pub(crate) struct Mutator {
     root: PathBuf,
     seed: u64,
-    /// Files that are mapped, each under a name of its own that nothing else uses.
+    /// The mapped files. Each has a dedicated name that no other change uses.
     mappings: Vec<Mapping>,
 }
 
@@ -30,7 +31,7 @@ impl Mutator {
         Self { root: root.to_owned(), seed: seed | 1, mappings: Vec::new() }
     }
 
-    /// Xorshift.
+    /// Returns a xorshift random number less than `below`.
     fn random(&mut self, below: u64) -> u64 {
         self.seed ^= self.seed << 13;
         self.seed ^= self.seed >> 7;
@@ -43,7 +44,7 @@ impl Mutator {
         (0..length).map(|at| (value + at / 1000) as u8).collect()
     }
 
-    /// One of few names, so that names meet.
+    /// Returns a random path from a small set, so that changes often collide.
     fn path(&mut self) -> PathBuf {
         let depth = self.random(3);
         let mut path = self.root.clone();
@@ -91,7 +92,7 @@ impl Mutator {
         self.write(path, offset, 600_000);
     }
 
-    /// Makes a file, or cuts one that is there, and writes to it.
+    /// Creates or truncates a file, and writes random data at `offset`.
     fn write(&mut self, path: &Path, offset: u64, most: u64) {
         let data = self.bytes(most);
         drop(File::create_new(path).or_else(|_| file(path)).map(|file| {
@@ -135,7 +136,7 @@ impl Mutator {
         drop(file(path).map(|file| file.set_modified(time)));
     }
 
-    /// As careful programs do it.
+    /// Replaces a file atomically, by writing a new file and renaming it.
     fn replace(&mut self, path: &Path) {
         let new = self.root.join("new");
         drop(fs::write(&new, self.bytes(50_000)).and_then(|()| fs::rename(&new, path)));
@@ -164,7 +165,7 @@ impl Mutator {
 }
 
 fn file(path: &Path) -> std::io::Result<File> {
-    // A FIFO would wait for a reader.
+    // Without O_NONBLOCK, opening a FIFO would block until it has a reader.
     let flags = libc::O_NONBLOCK | libc::O_NOFOLLOW;
     let file = File::options().write(true).custom_flags(flags).open(path)?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(std::io::ErrorKind::InvalidInput.into()) }

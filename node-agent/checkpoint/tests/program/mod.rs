@@ -1,4 +1,4 @@
-//! This test binary again, as a process to do things to: it prints lines, and does what it reads.
+//! Re-executes this test binary as a helper process, which tests control by lines on stdin and stdout.
 
 use std::env;
 use std::fs;
@@ -12,38 +12,38 @@ use std::time::Duration;
 
 use container_checkpoint::Freezer;
 
-/// Names what the process is to do.
+/// Environment variable that selects the helper process's role.
 const ROLE: &str = "DRAY_TEST_ROLE";
 
-/// The role this process was started with.
+/// Returns the role that this process was started with, if it is a helper.
 pub fn role() -> Option<String> {
     env::var(ROLE).ok()
 }
 
-/// Long enough for a loaded machine.
+/// Timeout for waits on the helper process, long enough for a loaded host.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Says something to the test.
+/// Prints a line from the helper process for the test to read.
 pub fn say(line: impl std::fmt::Display) {
     let mut out = std::io::stdout();
-    writeln!(out, "> {line}").and_then(|()| out.flush()).expect("say");
+    writeln!(out, "> {line}").and_then(|()| out.flush()).expect("write to stdout");
 }
 
-/// A process, killed when dropped.
+/// A helper process that is killed on drop.
 pub struct Program {
     child: Child,
     lines: Receiver<String>,
 }
 
 impl Program {
-    /// Starts this binary's test `program` as `role`, and waits until it says that it is ready.
+    /// Runs this binary's `program` test with the given role, and waits until it prints `ready`.
     pub fn start(role: &str) -> Self {
         Self::start_by(&[], role)
     }
 
-    /// The same, started by another program.
+    /// Like [`Program::start`], but runs the binary under a wrapper command such as `unshare`.
     pub fn start_by(starter: &[&str], role: &str) -> Self {
-        let myself = env::current_exe().expect("myself");
+        let myself = env::current_exe().expect("the test binary's path");
         let mut words = starter.iter().map(Into::into).chain([myself.into_os_string()]);
         let mut command = Command::new(words.next().expect("a program"));
         command
@@ -56,13 +56,13 @@ impl Program {
         program
     }
 
-    /// Starts any program.
+    /// Spawns an arbitrary command as a helper process.
     pub fn spawn(command: &mut Command) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn");
-        let output = BufReader::new(child.stdout.take().expect("its output"));
+        let output = BufReader::new(child.stdout.take().expect("piped stdout"));
         let (sender, lines) = channel();
         thread::spawn(move || {
-            // The test harness in it has things to say, too.
+            // Only lines marked with "> " are for us. The rest is output of the child's test harness.
             let said = output.lines().map_while(Result::ok);
             let mut said = said.filter_map(|line| Some(line.split_once("> ")?.1.to_owned()));
             said.try_for_each(|line| sender.send(line))
@@ -74,10 +74,10 @@ impl Program {
         self.child.id().cast_signed()
     }
 
-    /// The next thing it says.
+    /// Waits for the next line that the helper process prints.
     #[track_caller]
     pub fn line(&mut self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("it says something")
+        self.lines.recv_timeout(PATIENCE).expect("a line from the helper process")
     }
 
     #[track_caller]
@@ -86,8 +86,8 @@ impl Program {
     }
 
     pub fn tell(&mut self, line: &str) {
-        let stdin = self.child.stdin.as_mut().expect("its input");
-        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("tell");
+        let stdin = self.child.stdin.as_mut().expect("piped stdin");
+        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("write to the helper process");
     }
 }
 
@@ -98,7 +98,7 @@ impl Drop for Program {
     }
 }
 
-/// A cgroup that can be frozen; what is in it is killed when it is dropped.
+/// A cgroup with a freezer. Its processes are killed on drop.
 pub struct Cgroup(pub Freezer);
 
 impl Cgroup {

@@ -1,6 +1,6 @@
-//! A process that waits, and whose memory can be taken away.
+//! Starts a test subject process, and discards its memory while it waits.
 
-#![allow(dead_code, reason = "every test file uses another part")]
+#![allow(dead_code, reason = "each test binary uses a different subset")]
 
 use std::env;
 use std::fs;
@@ -19,42 +19,43 @@ use crate::{memory, victim};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A victim that waits.
+/// A test subject that has prepared its memory, and waits for the signal to run its scenario.
 pub(crate) struct Victim {
     pub(crate) child: Child,
     stdin: ChildStdin,
-    /// All its processes.
+    /// PIDs of all of the subject's processes.
     pub(crate) pids: Vec<i32>,
 }
 
 impl Victim {
     pub(crate) fn start(scenario: &str) -> Self {
-        let mut child = Command::new(env::current_exe().expect("myself"))
-            .args(["victim", "--exact", "--nocapture"])
+        let mut child = Command::new(env::current_exe().expect("the test binary's path"))
+            .args(["subject_main", "--exact", "--nocapture"])
             .env(victim::SCENARIO, scenario)
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
-            .expect("a victim");
+            .expect("spawn the test subject");
         let stdin = child.stdin.take().expect("piped");
         let mut said = BufReader::new(child.stderr.take().expect("piped"));
         let mut line = String::new();
         while !line.starts_with("waiting") {
             line.clear();
-            assert!(said.read_line(&mut line).expect("a line") > 0, "the victim has died early");
+            assert!(said.read_line(&mut line).expect("a line") > 0, "the test subject exited before it was ready");
         }
         let pids = line.split_ascii_whitespace().skip(1).map(|pid| pid.parse().expect("a pid")).collect();
-        // Later on it only complains.
+        // Any further output is error messages, so forward it.
         thread::spawn(move || {
-            said.lines().map_while(Result::ok).for_each(|line| eprintln!("victim: {line}"))
+            said.lines().map_while(Result::ok).for_each(|line| eprintln!("subject: {line}"))
         });
         let victim = Self { child, stdin, pids };
         victim.pids.iter().for_each(|pid| wait_until_asleep(*pid));
         victim
     }
 
-    /// Reads all private memory into a store, and drops it from the processes.
+    /// Copies all private memory of the subject's processes into a page store, and discards it with
+    /// `MADV_DONTNEED`.
     pub(crate) fn rob(&self) -> Store {
         let mut store = Store::create(Path::new("/tmp"), 48 << 20).expect("a store");
         for pid in &self.pids {
@@ -67,7 +68,7 @@ impl Victim {
                 }
                 Ok::<_, InjectError>(())
             });
-            robbed.expect("drop");
+            robbed.expect("discard the memory");
         }
         store
     }
@@ -77,7 +78,7 @@ impl Victim {
     }
 
     pub(crate) fn ends_well(&mut self) {
-        let ended = wait_for("the victim's end", || self.child.try_wait().expect("wait"));
+        let ended = wait_for("the test subject to exit", || self.child.try_wait().expect("wait"));
         assert!(ended.success(), "{ended}");
     }
 }
@@ -89,10 +90,11 @@ impl Drop for Victim {
     }
 }
 
-/// Lets this process have so few descriptors that a pager runs out of them. Each test is a process.
+/// Lowers `RLIMIT_NOFILE` so that a pager runs out of descriptors. Relies on each test running in its own
+/// process.
 pub(crate) fn have_descriptors(count: u64) {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("the limit");
-    setrlimit(Resource::RLIMIT_NOFILE, count, hard).expect("fewer");
+    setrlimit(Resource::RLIMIT_NOFILE, count, hard).expect("lower the limit");
 }
 
 pub(crate) fn next(pager: &mut Pager) -> Report {
@@ -111,14 +113,14 @@ pub(crate) fn wait_for<T>(what: &str, mut get: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Waits until no thread of it runs.
+/// Waits until all threads of `pid` are sleeping.
 fn wait_until_asleep(pid: i32) {
     let asleep = |task: fs::DirEntry| {
         let stat = fs::read_to_string(task.path().join("stat")).unwrap_or_default();
         stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('S'))
     };
     let mut looks = 0;
-    wait_for("a victim that sleeps", || {
+    wait_for("the test subject to sleep", || {
         let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("tasks");
         let all = tasks.flatten().all(asleep);
         looks = if all { looks + 1 } else { 0 };

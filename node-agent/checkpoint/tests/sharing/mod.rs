@@ -1,5 +1,5 @@
-//! A program that shares memory with processes that end at once.
-#![expect(unsafe_code, reason = "making processes and shared mappings has no safe wrapper")]
+//! A test process that shares memory with short-lived children.
+#![expect(unsafe_code, reason = "fork and shared mappings have no safe wrapper")]
 
 use std::os::fd::OwnedFd;
 use std::ptr;
@@ -13,7 +13,8 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 const PAGE: usize = 4096;
 const PAGES: usize = 64;
 
-/// Writes to it in all ways there are, until killed: itself, by children, through a descriptor; and gives pages back.
+/// Changes shared memory until killed: by direct writes, from children, through a descriptor, and by punching
+/// holes.
 pub fn run(ready: impl Fn()) {
     let access = ProtFlags::READ | ProtFlags::WRITE;
     let file = memfd_create("shared", MemfdFlags::CLOEXEC).expect("memfd");
@@ -29,7 +30,7 @@ pub fn run(ready: impl Fn()) {
     let mut random = StdRng::seed_from_u64(1);
     loop {
         let (page, value) = (random.random_range(0..PAGES), random.random());
-        // SAFETY: both mappings are that long, and stay.
+        // SAFETY: the offset is within both mappings, which are never unmapped.
         let at = [named, nameless].map(|start| unsafe { start.cast::<u8>().byte_add(page * PAGE) });
         match random.random_range(0..10) {
             0..5 => in_a_child(|| write(at, value)),
@@ -40,7 +41,7 @@ pub fn run(ready: impl Fn()) {
     }
 }
 
-/// Maps a terabyte of which only the last page has content, and waits.
+/// Maps 1 TiB of shared memory in which only the last page has content, and waits.
 pub fn hold_sparse(ready: impl Fn()) {
     const BYTES: usize = 1 << 40;
     let file = memfd_create("sparse", MemfdFlags::CLOEXEC).expect("memfd");
@@ -55,13 +56,14 @@ pub fn hold_sparse(ready: impl Fn()) {
 }
 
 fn write(pages: [*mut u8; 2], value: u8) {
-    // SAFETY: the caller's mappings; other processes may write there, too, which a volatile write allows for.
+    // SAFETY: the pointers are within the caller's mappings. Other processes may write there too, hence the
+    // volatile write.
     pages.iter().for_each(|page| unsafe { page.write_volatile(value) });
 }
 
-/// A process that is gone when this returns.
+/// Runs `act` in a forked child, and waits for the child to exit.
 fn in_a_child(act: impl Fn()) {
-    // SAFETY: the child writes to memory and ends, without anything that another thread may have locked.
+    // SAFETY: the child only writes to memory and exits, taking no lock that another thread may hold.
     unsafe {
         match libc::fork() {
             0 => {

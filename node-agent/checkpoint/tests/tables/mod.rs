@@ -1,4 +1,4 @@
-//! A program that moves memory in one piece, page tables and all.
+//! A test process that remaps memory so that the kernel moves a whole page table.
 #![expect(unsafe_code, reason = "mapping and moving memory has no safe wrapper")]
 
 use std::ffi::c_void;
@@ -7,17 +7,17 @@ use std::ptr;
 use rustix::mm::{Advice, MapFlags, MremapFlags, ProtFlags};
 use rustix::mm::{madvise, mmap_anonymous, mremap_fixed};
 
-/// What a page table of the lowest level is for.
+/// The address range covered by one last-level page table.
 const TABLE: usize = 2 << 20;
 const PAGE: usize = 4096;
 
-/// Says where 32 pages are, waits for a line, and moves 32 others there.
+/// Prints the address of 32 pages, waits for a line on stdin, and remaps 32 other pages over them.
 pub fn obey(say: impl Fn(&str)) {
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
     let area =
         unsafe { mmap_anonymous(ptr::null_mut(), 5 * TABLE, access, MapFlags::PRIVATE) }.expect("mmap");
-    // SAFETY: the mapping above, whose content doesn't change by this.
+    // SAFETY: the range is the mapping created above, and this advice doesn't change its content.
     unsafe { madvise(area, 5 * TABLE, Advice::LinuxNoHugepage) }.expect("madvise");
     let first = area.map_addr(|address| address.next_multiple_of(TABLE));
     let (from, to) = (first, first.wrapping_byte_add(2 * TABLE));
@@ -26,8 +26,8 @@ pub fn obey(say: impl Fn(&str)) {
     say("ready");
     say(&to.addr().to_string());
     let mut line = String::new();
-    std::io::stdin().read_line(&mut line).expect("an order");
-    // SAFETY: both are within the mapping above, and nothing refers to what was there.
+    std::io::stdin().read_line(&mut line).expect("a command");
+    // SAFETY: both ranges are within the mapping created above, and nothing refers to their old content.
     unsafe { mremap_fixed(from, TABLE, TABLE, MremapFlags::MAYMOVE, to) }.expect("mremap");
     say("done");
     std::thread::park();
@@ -35,7 +35,7 @@ pub fn obey(say: impl Fn(&str)) {
 
 fn fill(start: *mut c_void, with: u8) {
     for page in 0..32 {
-        // SAFETY: both areas are as long as a table, and mapped writable.
+        // SAFETY: `start` points to a writable area of `TABLE` bytes.
         unsafe { start.cast::<u8>().byte_add(page * PAGE).write_volatile(with) };
     }
 }

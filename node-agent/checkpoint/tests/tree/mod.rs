@@ -1,4 +1,4 @@
-//! Everything about a directory tree that must be the same in its copy.
+//! Compares a directory tree with its copy, in every property that a transfer must preserve.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{SeekFrom, lgetxattr, llistxattr, seek};
 
-/// All that is promised to be kept about one name.
+/// The properties of one path that a transfer must preserve.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Facts {
     kind: String,
@@ -18,10 +18,10 @@ pub(crate) struct Facts {
     modified: (i64, i64),
     device: u64,
     content: Content,
-    /// Where it isn't a hole.
+    /// The data (non-hole) extents, as start and end offsets.
     data: Vec<(u64, u64)>,
     attributes: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The first of the names the file has, in order.
+    /// The file's first hard link in path order, which identifies its link group.
     same_as: PathBuf,
 }
 
@@ -78,7 +78,7 @@ fn attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
         .collect()
 }
 
-/// Content, shown by its length only.
+/// File content, whose `Debug` output shows only its length and a checksum.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Content(Vec<u8>);
 
@@ -102,7 +102,7 @@ fn data(path: &Path) -> Vec<(u64, u64)> {
     found
 }
 
-/// Asserts that a copy is the same, and names what isn't.
+/// Asserts that `copy` is identical to `tree`, and names the first path that differs.
 #[track_caller]
 pub(crate) fn assert_same(copy: &Path, tree: &Path) {
     let (mut copy, mut tree) = (facts(copy), facts(tree));

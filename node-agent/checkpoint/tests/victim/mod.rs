@@ -1,4 +1,4 @@
-//! What a victim does with its memory.
+//! The scenarios that a test subject runs on its memory while the pager fills it.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -10,14 +10,15 @@ use std::thread;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 
-/// Says which scenario this process is to play.
+/// Environment variable that selects the scenario.
 pub(crate) const SCENARIO: &str = "DRAY_TEST_SCENARIO";
 
 const PAGE: usize = 4096;
 const MIB: usize = 1 << 20;
 
-/// Plays a scenario in a child, and exits with 0 only if all contents were right. In a child, whose first thread is the one
-/// that waits: in a call that looks at no memory, so that it may be interrupted while there is none.
+/// Runs a scenario, and exits with 0 only if all memory content was correct. The scenario runs in a forked
+/// child so that its main thread is the one that waits, in a syscall that reads no memory and can safely be
+/// interrupted while the memory is gone.
 pub(crate) fn run(scenario: &str) -> ! {
     if let Some(child) = forked() {
         reap(child);
@@ -25,7 +26,7 @@ pub(crate) fn run(scenario: &str) -> ! {
     }
     set_pdeathsig(Signal::SIGKILL).expect("die with the test");
     let played = std::panic::catch_unwind(|| play(scenario));
-    // SAFETY: ends a child that shares nothing with us.
+    // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
     unsafe { libc::_exit(i32::from(played.is_err())) }
 }
 
@@ -48,31 +49,33 @@ fn play(scenario: &str) {
             let _memory = Memory::filled(64 * MIB, 1);
             wait(&[]);
         }
-        other => panic!("{other}?"),
+        other => panic!("unknown scenario {other}"),
     }
 }
 
-/// Tells that it is ready, with its children, and waits until it has been robbed and restored.
+/// Reports this process's PID and `children` to the test, and waits until the memory has been discarded and a
+/// pager attached.
 fn wait(children: &[i32]) {
     let own = i32::try_from(std::process::id()).expect("a pid");
     let pids: Vec<String> = [own].iter().chain(children).map(ToString::to_string).collect();
-    writeln!(io::stderr(), "waiting {}", pids.join(" ")).expect("say");
+    writeln!(io::stderr(), "waiting {}", pids.join(" ")).expect("write to stderr");
     io::stdin().read_exact(&mut [0]).expect("go");
 }
 
-/// Private memory whose contents follow from a seed. Every eighth page is zeros.
+/// Private memory with content derived from a seed. Every eighth page is zero.
 #[derive(Clone, Copy)]
 struct Memory {
     start: *mut u8,
     bytes: usize,
     seed: u64,
-    /// The page of the contents that it begins with.
+    /// Index of this range's first page within the seeded content.
     first: usize,
 }
 
-// SAFETY: plain memory that lives until it is unmapped by hand; threads use disjoint parts, or only read.
+// SAFETY: the memory stays valid until it is explicitly unmapped, and threads either use disjoint parts or
+// only read.
 unsafe impl Send for Memory {}
-// SAFETY: as above.
+// SAFETY: threads either use disjoint parts of the memory or only read it.
 unsafe impl Sync for Memory {}
 
 impl Memory {
@@ -84,16 +87,16 @@ impl Memory {
         memory
     }
 
-    #[expect(clippy::mut_from_ref, reason = "the memory is not Rust's")]
+    #[expect(clippy::mut_from_ref, reason = "the memory is a raw mapping that Rust doesn't own")]
     fn page(&self, page: usize) -> &mut [u64] {
         assert!((page + 1) * PAGE <= self.bytes);
-        // SAFETY: within the mapping, which is aligned; nobody else writes to this page.
+        // SAFETY: the page is within the mapping and aligned, and nobody else writes to it.
         unsafe { std::slice::from_raw_parts_mut(self.start.add(page * PAGE).cast(), PAGE / 8) }
     }
 
     fn part(self, first_page: usize, pages: usize) -> Self {
         assert!((first_page + pages) * PAGE <= self.bytes);
-        // SAFETY: within the mapping.
+        // SAFETY: the offset is within the mapping, as asserted above.
         let start = unsafe { self.start.add(first_page * PAGE) };
         Self { start, bytes: pages * PAGE, first: self.first + first_page, ..self }
     }
@@ -105,7 +108,7 @@ impl Memory {
     fn check_page(&self, page: usize) {
         let of = self.first + page;
         let expected = if of % 8 == 7 { [0; PAGE / 8] } else { content(self.seed, of) };
-        assert!(self.page(page) == expected, "page {page} (of {of}) of seed {} is damaged", self.seed);
+        assert!(self.page(page) == expected, "page {page} (of {of}) of seed {} is corrupted", self.seed);
     }
 
     fn check_zeros(&self) {
@@ -114,10 +117,10 @@ impl Memory {
         });
     }
 
-    /// To a place of the kernel's choice, or to `to`.
+    /// Remaps the memory with a new size, to `to` or to an address chosen by the kernel.
     fn moved(self, new_bytes: usize, to: Option<*mut u8>) -> Self {
         let fixed = if to.is_some() { libc::MREMAP_FIXED } else { 0 };
-        // SAFETY: the mapping is ours, and so is what lies at `to`.
+        // SAFETY: we own both the mapping and the range at `to`.
         let start = unsafe {
             libc::mremap(
                 self.start.cast(),
@@ -149,7 +152,7 @@ impl Memory {
 
 fn map(bytes: usize) -> *mut u8 {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-    // SAFETY: a new mapping, at a place of the kernel's choice.
+    // SAFETY: this creates a new mapping at an address chosen by the kernel.
     let start =
         unsafe { libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
     assert!(start != libc::MAP_FAILED, "{}", io::Error::last_os_error());
@@ -167,7 +170,7 @@ fn content(seed: u64, page: usize) -> [u64; PAGE / 8] {
     })
 }
 
-/// Numbers that look random.
+/// A linear congruential RNG.
 struct Dice(u64);
 
 impl Dice {
@@ -177,7 +180,7 @@ impl Dice {
     }
 }
 
-/// Runs on so many threads at once, which exist before the robbery.
+/// Runs `work` on `count` threads at once. The threads are started before the memory is discarded.
 fn on_threads(count: usize, children: &[i32], work: impl Fn(usize) + Sync) {
     let barrier = Barrier::new(count + 1);
     thread::scope(|scope| {
@@ -194,7 +197,7 @@ fn on_threads(count: usize, children: &[i32], work: impl Fn(usize) + Sync) {
     });
 }
 
-/// Eight threads read everything, each from another end.
+/// Eight threads each verify random pages, and then all memory.
 fn touch() {
     let memory = Memory::filled(128 * MIB, 7);
     on_threads(8, &[], |number| {
@@ -204,9 +207,9 @@ fn touch() {
     });
 }
 
-/// Forks, and returns whether this is the child.
+/// Forks. Returns the child's PID in the parent, and `None` in the child.
 fn forked() -> Option<i32> {
-    // SAFETY: the child only looks at memory, and exits.
+    // SAFETY: the child only accesses its own memory, and exits.
     let pid = unsafe { libc::fork() };
     assert!(pid >= 0, "{}", io::Error::last_os_error());
     (pid > 0).then_some(pid)
@@ -216,10 +219,10 @@ fn reap(pid: i32) {
     let mut status = 0;
     // SAFETY: `status` outlives the call.
     assert_eq!(unsafe { libc::waitpid(pid, &raw mut status, 0) }, pid);
-    assert_eq!(status, 0, "a child found damage");
+    assert_eq!(status, 0, "a child found corrupted memory");
 }
 
-/// Children and grandchildren at various times, each of which compares everything and changes some of it.
+/// Forks children and grandchildren at various times. Each verifies and modifies part of the memory.
 fn fork_often() {
     let memory = Memory::filled(64 * MIB, 9);
     wait(&[]);
@@ -234,7 +237,7 @@ fn fork_often() {
                 memory.part(number * 1024 + 512, 1024).check();
                 memory.page(16000).fill(1);
                 grandchild.filter(|pid| *pid > 0).into_iter().for_each(reap);
-                // SAFETY: ends a child that shares nothing with us.
+                // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
                 unsafe { libc::_exit(0) };
             }
             memory.check_page(number * 2500);
@@ -246,13 +249,13 @@ fn fork_often() {
     memory.check();
 }
 
-/// Many children that end at once, one after the other. Meanwhile nobody touches the memory.
+/// Forks many children in sequence, each of which exits immediately. Nothing touches the memory meanwhile.
 fn ended_often() {
     let memory = Memory::filled(8 * MIB, 31);
     wait(&[]);
     for _ in 0..400 {
         let Some(child) = forked() else {
-            // SAFETY: ends a child that shares nothing with us.
+            // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
             unsafe { libc::_exit(0) }
         };
         reap(child);
@@ -260,7 +263,7 @@ fn ended_often() {
     memory.check();
 }
 
-/// Many children that are there at the same time, until the last has been made.
+/// Forks 200 children that all stay alive until the last one has been forked.
 fn crowd() {
     let memory = Memory::filled(2 * MIB, 37);
     let (mut gate, opener) = io::pipe().expect("a pipe");
@@ -268,13 +271,13 @@ fn crowd() {
     let child = |number| {
         let child = forked();
         if child.is_none() {
-            // SAFETY: the child's copy, which it doesn't use otherwise.
+            // SAFETY: this closes the child's copy of the descriptor, which it never uses again.
             unsafe { libc::close(opener.as_raw_fd()) };
-            // Opened by the end of the last writer.
+            // The read returns when the last writer closes the pipe.
             let _end = gate.read(&mut [0]);
             memory.check_page(number);
             memory.check();
-            // SAFETY: ends a child that shares nothing with us.
+            // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
             unsafe { libc::_exit(0) };
         }
         child.expect("the parent")
@@ -288,7 +291,7 @@ fn crowd() {
 /// The size of the mapping that [`many_children`] never touches.
 pub(crate) const UNTOUCHED_BYTES: usize = 512 * MIB;
 
-/// Has 200 children at the same time, each of which does one thing with a large mapping.
+/// Forks 200 concurrent children, each of which calls `act` on a large mapping.
 fn many_children(act: fn(Memory)) {
     let memory = Memory { start: map(UNTOUCHED_BYTES), bytes: UNTOUCHED_BYTES, seed: 0, first: 0 };
     let (mut gate, opener) = io::pipe().expect("a pipe");
@@ -297,10 +300,10 @@ fn many_children(act: fn(Memory)) {
         forked().unwrap_or_else(|| {
             set_pdeathsig(Signal::SIGKILL).expect("die with the test");
             act(memory);
-            // SAFETY: the child's copy, which it doesn't use otherwise.
+            // SAFETY: this closes the child's copy of the descriptor, which it never uses again.
             unsafe { libc::close(opener.as_raw_fd()) };
             let _end = gate.read(&mut [0]);
-            // SAFETY: ends a child that shares nothing with us.
+            // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
             unsafe { libc::_exit(0) }
         })
     };
@@ -316,7 +319,7 @@ fn drop_here_and_there(memory: Memory) {
     }
 }
 
-/// One thread, all kinds of changes, each followed by a look.
+/// Remaps, resizes, discards and protects memory on one thread, verifying the content as it goes.
 fn change() {
     let memory = Memory::filled(128 * MIB, 11);
     let mut parts: Vec<Memory> = (0..64).map(|number| memory.part(number * 512, 512)).collect();
@@ -328,13 +331,13 @@ fn change() {
         match round % 8 {
             0 => parts[at] = part.moved(part.bytes, Some(map(part.bytes))),
             1 => {
-                // Larger: behind it there are zeros.
+                // Grow the mapping. The new pages must be zero.
                 let grown = part.moved(part.bytes + 64 * PAGE, None);
                 Memory { bytes: part.bytes + 64 * PAGE, ..grown }.part(part.bytes / PAGE, 64).check_zeros();
                 parts[at] = grown;
             }
             2 if part.bytes > 64 * PAGE => {
-                // Smaller, and elsewhere.
+                // Shrink and move the mapping.
                 parts[at] = part.moved(part.bytes - 32 * PAGE, Some(map(part.bytes)));
             }
             3 if part.bytes > 64 * PAGE => {
@@ -350,7 +353,7 @@ fn change() {
                 part.part(0, 8).protect(libc::PROT_READ | libc::PROT_WRITE);
             }
             5 => {
-                // Over another one, which is gone then.
+                // Remap over another mapping, which replaces it.
                 let other = parts.swap_remove(dice.below(parts.len()));
                 let Some(last) = parts.pop() else { break };
                 let bytes = last.bytes.min(other.bytes);
@@ -366,7 +369,7 @@ fn change() {
     parts.iter().for_each(Memory::check);
 }
 
-/// Threads that free and move memory at the same time, so that one's new place is another's old one.
+/// Threads unmap and remap memory concurrently, so that one thread's destination is another's old range.
 fn race() {
     let seeds = 0..8_u64;
     let all: Vec<Vec<Memory>> = seeds
@@ -389,16 +392,16 @@ fn race() {
     });
 }
 
-/// System calls that read from missing memory and write to it.
+/// Makes syscalls that read from and write to missing pages.
 fn calls() {
     let memory = Memory::filled(64 * MIB, 13);
     let file = tempfile::tempfile().expect("a file");
     let file: File = file;
-    // SAFETY: plain memory.
+    // SAFETY: the range is a live mapping of plain bytes.
     let bytes = unsafe { std::slice::from_raw_parts_mut(memory.start, memory.bytes) };
     let (mut reader, mut writer) = io::pipe().expect("a pipe");
     wait(&[]);
-    // From the end, where the pager is last.
+    // Start at the end, which the pager's background fill reaches last.
     use std::os::unix::fs::FileExt;
     let tail = bytes.len() - 8 * MIB;
     file.write_all_at(&bytes[tail..], 0).expect("write from missing memory");
@@ -417,7 +420,7 @@ fn calls() {
     assert!(file.as_raw_fd() > 2);
 }
 
-/// Mappings that can't be read, or only read, have their contents all the same.
+/// Checks that `PROT_NONE` and read-only mappings get their content too.
 fn protected() {
     let memory = Memory::filled(32 * MIB, 17);
     let (none, read_only) = (memory.part(100, 2000), memory.part(4000, 2000));
@@ -429,7 +432,7 @@ fn protected() {
     memory.check();
 }
 
-/// Each with memory and a stack of its own.
+/// Runs 200 threads, each of which verifies its own part of the memory and its stack.
 fn threads() {
     let memory = Memory::filled(64 * MIB, 19);
     let pages = memory.bytes / PAGE / 200;
@@ -440,7 +443,7 @@ fn threads() {
     });
 }
 
-/// Three that share what they had before they were three.
+/// Forks three children before the memory is discarded. Each verifies both inherited memory and its own.
 fn processes() {
     let memory = Memory::filled(32 * MIB, 23);
     let mut gates = Vec::new();
@@ -450,11 +453,11 @@ fn processes() {
             let Some(child) = forked() else {
                 let own = Memory::filled(16 * MIB, 100 + number);
                 drop(opener);
-                // Opened by the end of the last writer.
+                // The read returns when the last writer closes the pipe.
                 let _end = gate.read(&mut [0]);
                 memory.check();
                 own.check();
-                // SAFETY: ends a child that shares nothing with us.
+                // SAFETY: `_exit` terminates a forked child that shares no state with its parent.
                 unsafe { libc::_exit(0) };
             };
             gates.push(opener);
@@ -464,13 +467,13 @@ fn processes() {
     let shared = Arc::new(memory);
     thread::sleep(std::time::Duration::from_millis(300));
     wait(&children);
-    // Later children have inherited the openers of earlier ones.
+    // Later children have inherited the write ends of earlier children's pipes.
     gates.clear();
     shared.check();
     children.into_iter().for_each(reap);
 }
 
-/// Children that become another program, and then the process itself.
+/// Spawns children that exec another binary, and finally execs the process itself.
 fn exec() {
     let memory = Memory::filled(64 * MIB, 29);
     wait(&[]);

@@ -1,109 +1,107 @@
-//! What a freeze that begins now would cost, from what was measured so far.
+//! Estimates the freeze time, if the task were frozen now, from the pre-copy measurements.
 //!
 //! ```text
-//! fixed | memory: bytes / bandwidth | files: look + read / reading + send / bandwidth
+//! fixed + memory (bytes / bandwidth) + files (scan + read / read rate + send / bandwidth)
 //! ```
 
 use crate::rate::{rate, time};
 use std::time::Duration;
 
-/// Bytes of files read and compared per second, until that was measured.
+/// Rate of reading and comparing files assumed until the first measurement, in bytes per second.
 const READING_ASSUMED: u64 = 1_000_000_000;
 
-/// Less than this says nothing about a speed.
+/// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES_MIN: u64 = 128 << 10;
 
-/// What was measured up to the last scan.
+/// Measurements from the latest pre-copy round and the scan after it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Measured {
-    /// Since copying began.
+    /// Time since pre-copy started.
     pub elapsed: Duration,
-    /// Memory found by the last scan and not sent yet.
+    /// Dirty memory that the latest scan found and that has not been sent yet.
     pub memory_bytes: u64,
-    /// Files, likewise.
+    /// Changed files that the latest scan found and that have not been sent yet.
     pub files: Files,
-    /// In which that was written; zero at the first scan.
+    /// Interval in which the pending data was dirtied. Zero at the first scan.
     pub dirtied_in: Duration,
-    /// Bytes of the last round that the target has confirmed, before compression.
+    /// Bytes of the latest round that the target acknowledged, before compression.
     pub sent_bytes: u64,
-    /// As how many they went over the link.
+    /// Size of `sent_bytes` on the wire, after compression.
     pub link_bytes: u64,
-    /// How long the target took to confirm them.
+    /// Time until the target had acknowledged `sent_bytes`.
     pub sent_in: Duration,
-    /// What a freeze costs besides sending what is left.
+    /// Fixed freeze overhead: the freeze time apart from sending the remaining data.
     pub fixed: Duration,
 }
 
-/// What was measured of files.
+/// The file-related measurements of a pre-copy round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Files {
-    /// To be read, because they changed or may have.
+    /// Bytes to read because their files changed or may have changed.
     pub read_bytes: u64,
-    /// To be sent of that, as far as can be foreseen.
+    /// Estimated part of `read_bytes` that must be sent.
     pub send_bytes: u64,
-    /// How long it took to look which these are.
+    /// Time taken to scan for changed files.
     pub look: Duration,
-    /// What the last round read.
+    /// Bytes that the latest round read.
     pub was_read_bytes: u64,
-    /// How long that took, without sending.
+    /// Time that the latest round spent reading, excluding sending.
     pub was_read_in: Duration,
 }
 
 impl Measured {
-    /// All that is to be sent.
+    /// Total bytes of memory and files still to send.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.memory_bytes.saturating_add(self.files.send_bytes)
     }
 }
 
-/// What of a task is sent.
+/// The kind of data that a migration transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// Its memory.
     Memory,
-    /// Its files.
     Files,
 }
 
-/// What the measurements mean.
+/// Predicted freeze time and the rates that the prediction is based on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// A freeze that begins now.
+    /// Total freeze time if the task were frozen now.
     pub freeze: Duration,
-    /// What of it has nothing to do with what is left to send.
+    /// Part of the freeze time that is independent of the remaining data.
     pub fixed: Duration,
-    /// What of it memory takes.
+    /// Part of the freeze time spent sending memory.
     pub memory: Duration,
-    /// What of it files take: to find, to read and to send them.
+    /// Part of the freeze time spent finding, reading and sending changed files.
     pub files: Duration,
-    /// Bytes per second that are sent.
+    /// Send rate in bytes per second.
     pub bandwidth: u64,
-    /// Bytes of files per second that are read and compared.
+    /// Rate of reading and comparing files, in bytes per second.
     pub reading: u64,
-    /// Bytes per second that the task writes anew.
+    /// Rate at which the task dirties memory and files, in bytes per second.
     pub dirty_rate: u64,
-    /// CPU time it may have, in permille of what it used.
+    /// The task's CPU quota, in permille of its unthrottled usage.
     pub throttle_permille: u32,
 }
 
 impl Estimate {
-    /// What rounds can make shorter.
+    /// The part of the freeze time that more pre-copy rounds can reduce.
     pub(super) fn left(&self) -> Duration {
         self.memory.saturating_add(self.files)
     }
 
-    /// What takes most of that.
+    /// Whether memory or files account for more of the freeze time.
     pub fn most(&self) -> Part {
         if self.files > self.memory { Part::Files } else { Part::Memory }
     }
 }
 
-/// Bytes per second, as far as is known by now.
+/// Running estimates of the send and file read rates, in bytes per second.
 #[derive(Debug, Clone)]
 pub(super) struct Speeds {
     pub(super) bandwidth: u64,
     reading: u64,
-    /// Bytes before compression for each thousand that go over the link.
+    /// Uncompressed bytes per 1000 bytes on the wire.
     packed_permille: u64,
 }
 
@@ -112,8 +110,8 @@ impl Speeds {
         Speeds { bandwidth: bandwidth.max(1), reading: READING_ASSUMED, packed_permille: 1000 }
     }
 
-    /// The mean of what was known and what was measured last. A round that has
-    /// mostly read shows only how fast bytes go at least.
+    /// Averages the latest measurements into the estimates. A round that mostly read files gives only a lower
+    /// bound on the bandwidth.
     pub(super) fn learn(&mut self, measured: &Measured) {
         let files = &measured.files;
         if files.was_read_bytes >= SAMPLE_BYTES_MIN {
@@ -130,13 +128,13 @@ impl Speeds {
         }
     }
 
-    /// Bytes per second, before compression, if at most `limit` may go over the link.
+    /// Returns the bandwidth in uncompressed bytes per second, given a `limit` on the rate on the wire.
     pub(super) fn limited(&self, limit: Option<u64>) -> u64 {
         let limit = limit.map(|limit| limit.saturating_mul(self.packed_permille) / 1000);
         limit.map_or(self.bandwidth, |limit| self.bandwidth.min(limit)).max(1)
     }
 
-    /// What a freeze would cost if at most `limit` bytes were sent per second.
+    /// Estimates the freeze time at a send rate of at most `limit` bytes per second.
     pub(super) fn estimate(&self, measured: &Measured, limit: Option<u64>) -> Estimate {
         let bandwidth = self.limited(limit);
         let files = &measured.files;

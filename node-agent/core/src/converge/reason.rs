@@ -1,23 +1,24 @@
-//! Why a task did not converge, for whoever has to do something about it.
+//! User-facing messages that explain why pre-copy did not converge.
 
 use super::{Estimate, Measured, Part};
 use std::time::Duration;
 
-/// What was too much, with figures, and what would help.
+/// Explains a pre-copy timeout: what exceeded the downtime budget, by how much, and what would help.
 pub(super) fn not_converged(budget: Duration, measured: &Measured, estimate: &Estimate) -> String {
     explain(budget, measured, estimate, " or timeout")
 }
 
-/// Why a move is called off before its time is up. More time wouldn't help.
+/// Explains why a migration was canceled before its timeout. Doesn't suggest a longer timeout, which wouldn't
+/// help.
 pub(super) fn stuck(budget: Duration, measured: &Measured, estimate: &Estimate) -> String {
-    format!("slowing the task down doesn't help; {}", explain(budget, measured, estimate, ""))
+    format!("throttling the task did not help; {}", explain(budget, measured, estimate, ""))
 }
 
 fn explain(budget: Duration, measured: &Measured, estimate: &Estimate, or_timeout: &str) -> String {
     let (most, help) = match estimate.most() {
         Part::Memory => (
             format!(
-                "memory: {} to send at {}/s, and it changes {}/s",
+                "memory: {} to send at {}/s, dirtied at {}/s",
                 size(measured.memory_bytes),
                 size(estimate.bandwidth),
                 size(estimate.dirty_rate)
@@ -26,22 +27,22 @@ fn explain(budget: Duration, measured: &Measured, estimate: &Estimate, or_timeou
         ),
         Part::Files => (
             format!(
-                "files: {} that changed or may have, to read at {}/s, {} of them to send at {}/s",
+                "files: {} possibly changed, to read at {}/s, with {} to send at {}/s",
                 size(measured.files.read_bytes),
                 size(estimate.reading),
                 size(measured.files.send_bytes),
                 size(estimate.bandwidth)
             ),
-            // Volumes move by their changed blocks, and aren't read again.
+            // Volumes migrate by changed blocks, so they don't have to be read again.
             match measured.files.read_bytes > measured.files.send_bytes {
-                true => "keep files that change much in a volume, raise downtimeBudget",
+                true => "keep frequently changing files in a volume, raise downtimeBudget",
                 false => "raise downtimeBudget",
             },
         ),
     };
     format!(
-        "not converged in {}: a freeze would take {} ({} of it fixed), the budget is {}; most of it is for {most}; \
-         {help}{or_timeout}, lower the load, or have it frozen all the same (--on-timeout force)",
+        "not converged in {}: the freeze would take {} ({} of it fixed), but the budget is {}; most of it is for {most}; \
+        {help}{or_timeout}, reduce the load, or force the freeze (--on-timeout force)",
         span(measured.elapsed),
         span(estimate.freeze),
         span(estimate.fixed),
@@ -60,7 +61,7 @@ fn span(time: Duration) -> String {
     if ms < 1000 { format!("{ms} ms") } else { tenths(ms, 1000, "s") }
 }
 
-/// With one decimal.
+/// Formats `value` in the given unit with one decimal place.
 fn tenths(value: u64, unit: u64, name: &str) -> String {
     let (whole, part) = (value / unit, value % unit);
     format!("{whole}.{} {name}", part * 10 / unit)

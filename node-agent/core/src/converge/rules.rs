@@ -1,37 +1,37 @@
-//! What a move may take, as its workload's policy says.
+//! Pre-copy limits derived from a workload's migration policy.
 
 use crate::rate::time;
 use std::time::Duration;
 
-/// How long before the log's own deadline a move is called off.
+/// Bounds on how long before the scheduler's deadline the source cancels a migration.
 const EARLY_MIN: Duration = Duration::from_secs(1);
 const EARLY_MAX: Duration = Duration::from_secs(2);
-/// And how many items are put into a full queue until then.
+/// Number of items that may still have to enter a full send queue before the cancellation takes effect.
 const EARLY_ITEMS: u64 = 4;
 
-/// What the workload's policy asks for.
+/// The pre-copy settings of a workload's migration policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rules {
-    /// Whether anything is copied while the task runs.
+    /// Whether data is copied while the task runs. If not, the migration is stop-and-copy.
     pub rounds: bool,
-    /// Whether one round is enough, whatever is left then.
+    /// Whether to freeze after one round, however much data remains.
     pub once: bool,
-    /// The freeze to aim at.
+    /// Downtime budget: the freeze time to aim for.
     pub budget: Duration,
-    /// How long copying may go on.
+    /// Maximum duration of the pre-copy phase.
     pub within: Duration,
-    /// Whether to freeze all the same when time is up; else give up.
+    /// Whether to force the freeze at the timeout instead of canceling the migration.
     pub force: bool,
-    /// Bytes per second that may be sent.
+    /// Bandwidth limit in bytes per second.
     pub limit: Option<u64>,
 }
 
 impl Rules {
-    /// How long copying may go on if the log ends the move at `deadline_ms`
-    /// (Unix, by the leader's clock). Whoever calls it off for good wants to say
-    /// what didn't converge before the log does without knowing; to force it is
-    /// the log's. By then items of up to `item_bytes` may still have to get in
-    /// line. If clocks differ too much the log is first.
+    /// Shortens the timeout so that the source cancels before the scheduler aborts the migration at
+    /// `deadline_ms` (Unix milliseconds on the leader's clock), because only the source can report what
+    /// failed to converge. The margin includes time to enqueue items of up to `item_bytes`. With too much
+    /// clock skew, the scheduler aborts first. A policy that forces the freeze is returned unchanged, because
+    /// the scheduler does the forcing.
     pub fn end_before(self, deadline_ms: Option<u64>, now_ms: u64, item_bytes: u64) -> Rules {
         let Some(deadline_ms) = deadline_ms.filter(|_| !self.force) else { return self };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms));

@@ -1,4 +1,4 @@
-//! Tables of single decisions, and whole migrations against a modelled task.
+//! Table tests of single pre-copy decisions, and simulations of whole migrations of a modeled task.
 
 use super::*;
 use proptest::prelude::*;
@@ -24,7 +24,7 @@ fn kind(verdict: Verdict) -> &'static str {
     }
 }
 
-/// A table of scans: (elapsed ms, pending MB, written in ms) -> verdict.
+/// Checks a sequence of scans. Each row is (elapsed ms, pending MB, dirtied in ms, expected action).
 fn check(rules: Rules, leave: Leave, rows: &[(u64, u64, u64, &str)]) {
     let mut converge = Converge::new(rules, Some(100 * MB));
     for (elapsed, pending, dirtied_in, expected) in rows {
@@ -84,7 +84,8 @@ fn a_task_is_not_throttled_by_more_than_that_saves_of_its_freeze() {
             kind(converge.next(&measured, Leave::WhenReady).verdict)
         })
     };
-    // 200 ms of 1.6 s aren't worth 30 % of the task's CPU. 1 s of 2.4 s is, but not 50 %.
+    // Saving 200 ms of 1.6 s isn't worth 30% of the task's CPU. Saving 1 s of 2.4 s is worth 30%, but not
+    // 50%.
     assert_eq!(verdicts(20)[..3], ["send", "send", "freeze"]);
     assert_eq!(verdicts(100), ["send", "throttle", "send", "freeze"]);
 }
@@ -112,9 +113,9 @@ fn a_move_is_called_off_soon_if_the_strongest_throttle_does_not_help() {
     let busy = database(450 * MB, 100 * MB);
     let run = play(&busy, patient, Leave::WhenReady);
     assert_eq!((run.verdict, &run.throttles[..]), (Verdict::Cancel, &LADDER[..]));
-    assert!(run.elapsed < ms(60_000) && run.reason.contains("doesn't help"), "{}", run.reason);
+    assert!(run.elapsed < ms(60_000) && run.reason.contains("did not help"), "{}", run.reason);
     assert_eq!(play(&busy, Rules { force: true, ..patient }, Leave::WhenReady).verdict, Verdict::Force);
-    // At the last step, each round leaves nine tenths of what the round before has left.
+    // At the last throttle step, each round shrinks the remaining data by 10%.
     let slowly = Task::of_memory(1000 * MB, 1000 * MB, 1800 * MB, 100 * MB, false);
     assert_eq!(play(&slowly, patient, Leave::WhenReady).verdict, Verdict::Freeze);
 }
@@ -174,30 +175,30 @@ fn a_fixed_cost_over_the_budget_leaves_a_quarter_of_it() {
     assert_eq!(decision.verdict, Verdict::Freeze);
 }
 
-/// A task that writes `dirty` bytes per second over `hot` bytes of its
-/// memory; slowed down, it writes less.
+/// A modeled task that dirties `dirty` bytes per second within a working set of `hot` bytes. Throttling
+/// lowers that rate.
 #[derive(Debug, Clone)]
 struct Task {
     memory: u64,
     hot: u64,
     dirty: u64,
     bandwidth: u64,
-    /// Pages that are written whatever the CPU quota.
+    /// Whether the dirty rate is independent of the CPU quota.
     stubborn: bool,
-    /// A file that is read as a whole whenever it was written to.
+    /// Size of a file that must be read in full after every write.
     file: u64,
-    /// Bytes per second that it writes to it; below 1 MB/s it doesn't at all.
+    /// Write rate to the file in bytes per second. Below 1 MB/s the task stops writing.
     file_dirty: u64,
 }
 
 impl Task {
-    /// One without files.
+    /// Creates a task without files.
     fn of_memory(memory: u64, hot: u64, dirty: u64, bandwidth: u64, stubborn: bool) -> Task {
         Task { memory, hot, dirty, bandwidth, stubborn, file: 0, file_dirty: 0 }
     }
 }
 
-/// How fast files are read.
+/// File read rate in bytes per second.
 const READING: u64 = 1500 * MB;
 
 struct Run {
@@ -210,7 +211,7 @@ struct Run {
     reason: String,
 }
 
-/// Plays a migration; a round is cut off when time is up, as the source does.
+/// Simulates a migration. Like the real source, cuts a round short at the timeout.
 fn play(task: &Task, rules: Rules, leave: Leave) -> Run {
     let mut converge = Converge::new(rules, None);
     let files = Files { read_bytes: task.file, send_bytes: task.file, ..Files::default() };
@@ -244,10 +245,10 @@ fn play(task: &Task, rules: Rules, leave: Leave) -> Run {
         let left = (rules.within + GROUP_GRACE).saturating_sub(measured.elapsed);
         measured = round(task, &measured, permille, pause, left);
     }
-    panic!("no end: {task:?}");
+    panic!("migration never finished: {task:?}");
 }
 
-/// One round: everything pending is read and sent while the task goes on.
+/// Simulates one round: reads and sends all pending data while the task keeps running.
 fn round(task: &Task, before: &Measured, permille: u64, pause: Duration, left: Duration) -> Measured {
     let reading = time(before.files.read_bytes, READING).min(left);
     let sending = time(before.pending_bytes(), task.bandwidth).min(left - reading);
@@ -278,7 +279,7 @@ fn fifty_megabytes_per_second_over_a_gigabit_fit_into_the_budget() {
     let task = Task::of_memory(1000 * MB, 200 * MB, 50 * MB, 118 * MB, true);
     let run = play(&task, rules(), Leave::WhenReady);
     assert_eq!(run.verdict, Verdict::Freeze);
-    assert!(time(run.left, task.bandwidth) < ms(60), "{} bytes were left", run.left);
+    assert!(time(run.left, task.bandwidth) < ms(60), "{} bytes remained", run.left);
     assert!(run.throttles.is_empty());
 }
 
@@ -290,7 +291,7 @@ fn a_task_that_outruns_the_link_is_slowed_down_and_moves() {
     assert!(!run.throttles.is_empty());
 }
 
-/// A database: a big file, of which a little changes all the time.
+/// Models a database: a large file with small, continuous changes.
 fn database(file: u64, file_dirty: u64) -> Task {
     Task { file, file_dirty, ..Task::of_memory(100 * MB, 10 * MB, 5 * MB, 118 * MB, false) }
 }
@@ -315,7 +316,7 @@ fn rounds_that_mostly_read_do_not_make_the_link_look_slow() {
 fn files_that_are_too_much_slow_the_task_down_but_not_before_they_could_settle() {
     let run = play(&database(450 * MB, 9 * MB), rules(), Leave::WhenReady);
     assert_eq!(run.verdict, Verdict::Freeze, "{}", run.reason);
-    assert_eq!(run.throttles, LADDER[..LADDER.len() - 1], "at 100 permille it writes no more");
+    assert_eq!(run.throttles, LADDER[..LADDER.len() - 1], "the task stops writing at 100 permille");
     assert!(run.elapsed > FILES_STEP * 6, "{:?}", run.elapsed);
 }
 
@@ -352,7 +353,7 @@ fn who_gives_up_does_so_before_the_log_does() {
     assert_eq!(within(false, None), ms(60_000));
     assert_eq!(within(false, Some(1_060_000)), ms(58_000));
     assert_eq!(within(false, Some(1_030_000)), ms(28_000));
-    assert_eq!(within(true, Some(1_030_000)), ms(60_000), "it is forced by the log");
+    assert_eq!(within(true, Some(1_030_000)), ms(60_000), "the scheduler forces the freeze");
     assert_eq!(within(false, Some(2_000_000)), ms(60_000), "the leader's clock is ahead");
     assert_eq!(within(false, Some(900_000)), ms(15_000), "the leader's clock is behind");
     let short = Rules { within: ms(4_000), ..rules() }.end_before(Some(1_004_000), 1_000_000, MB);
@@ -373,11 +374,11 @@ proptest! {
         let run = play(&task, rules, if wait { Leave::Wait } else { Leave::WhenReady });
         let last_round = FILES_PAUSE.max(WAIT_PAUSE) + ms(1) + GROUP_GRACE;
         prop_assert!(run.elapsed <= ms(within) + last_round, "{:?} after {} rounds", run.elapsed, run.rounds);
-        // Only what was allowed.
+        // The outcome must be one that the policy allows.
         prop_assert!(force || run.verdict != Verdict::Force);
         prop_assert!(!wait || run.verdict == Verdict::Cancel);
         prop_assert!(rounds || wait || run.rounds == 0);
-        // The ladder goes down, and nowhere else.
+        // The CPU quota only ever decreases, in the predefined steps.
         prop_assert!(run.throttles.is_sorted_by(|a, b| a > b));
         prop_assert!(run.throttles.iter().all(|permille| LADDER.contains(permille)));
     }

@@ -1,4 +1,4 @@
-//! Scripts: an assignment, what is there, and what must be done.
+//! Scenario tests: given an assignment and an observed state, check the resulting actions and reports.
 
 use super::*;
 use crate::observed::Event;
@@ -70,7 +70,7 @@ fn assignment(tasks: &[TaskAssignment], migrations: &[MigrationAssignment]) -> A
     }
 }
 
-/// A node that runs what it is told to, with every worker answering as said.
+/// A fake node that starts every action, and whose workers report the events that the test injects.
 #[derive(Default)]
 struct Bench {
     observed: Observed,
@@ -135,11 +135,11 @@ fn a_source_sends_once_and_thaws_only_when_the_log_has_decided() {
     let prepared = assignment(&[task(1, Desired::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
     assert!(matches!(node.todo(&prepared)[..], [Action::Send(_)]));
     node.happens("redis-0@1", send_failed("no route", true));
-    assert_eq!(node.todo(&prepared), [], "frozen until the log says so");
+    assert_eq!(node.todo(&prepared), [], "must stay frozen until the migration is aborted");
     assert_eq!(node.milestone(&prepared), Some(Milestone::Failed { failure: "no route".into() }));
     assert_eq!(node.todo(&alone), [Action::Thaw]);
     node.happens("redis-0@1", Event::ThawFailed { message: "CRIU holds it".into() });
-    assert_eq!(node.todo(&alone), [Action::Thaw], "tried again");
+    assert_eq!(node.todo(&alone), [Action::Thaw], "a failed thaw is retried");
     node.happens("redis-0@1", Event::Thawed);
     assert_eq!(node.todo(&alone), []);
 }
@@ -189,11 +189,11 @@ fn only_its_source_may_send_what_is_prepared() {
     node.todo(&reserved);
     let [source, other] = ["node-2", "node-3"].map(|name| name.parse().unwrap());
     let may = |node: &Bench, from| awaited(&reserved, &node.observed, MigrationId(1), from).is_some();
-    assert!(!may(&node, &source), "not yet");
+    assert!(!may(&node, &source), "the target is not prepared yet");
     node.happens("redis-0@2", Event::Prepared);
     assert_eq!((may(&node, &source), may(&node, &other)), (true, false));
     node.happens("redis-0@2", Event::Receiving);
-    assert!(!may(&node, &source), "once");
+    assert!(!may(&node, &source), "only one stream is accepted");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn what_ended_before_it_was_said_to_be_restored_asks_for_the_abort() {
         node.happens("redis-0@2", event);
     }
     let frozen = assignment(&[], &[migration(Side::Target, MigrationPhase::Frozen)]);
-    let failure = "the container ended".into();
+    let failure = "the container exited".into();
     assert_eq!((node.milestone(&frozen), node.todo(&frozen)), (Some(Milestone::Failed { failure }), vec![]));
     assert_eq!(node.todo(&assignment(&[], &[])), [Action::Remove]);
 }
@@ -281,9 +281,9 @@ fn a_restarted_target_says_that_it_resumed() {
         assignment(&[task(2, Desired::Run)], &[migration(Side::Target, MigrationPhase::Committed)]);
     for (adopted, said) in [
         (Stage::Running, Some(Milestone::Resumed)),
-        // The source waits for the word, and a task that is done doesn't run again.
+        // The source waits for this report, and a completed task never runs again.
         (Stage::Exited, Some(Milestone::Resumed)),
-        // It is moved on at once.
+        // The task is already migrating to the next node.
         (Stage::Copying, Some(Milestone::Resumed)),
         (Stage::Held, None),
     ] {
@@ -349,7 +349,7 @@ fn what_does_not_let_itself_be_stopped_is_removed() {
     assert_eq!(node.todo(&stop), []);
 }
 
-/// A node whose task runs and is being copied for migration 1.
+/// Returns a node whose task is in pre-copy for migration 1.
 fn copying() -> (Bench, Assignment) {
     let mut node = Bench::default();
     node.todo(&assignment(&[task(1, Desired::Run)], &[]));
@@ -374,7 +374,7 @@ fn a_copying_that_is_no_longer_wanted_is_cancelled_and_the_task_runs_on() {
     let (mut node, _) = copying();
     let alone = assignment(&[task(1, Desired::Run)], &[]);
     assert_eq!(node.todo(&alone), [Action::Cancel]);
-    assert_eq!(node.todo(&alone), [], "once");
+    assert_eq!(node.todo(&alone), [], "the worker is canceled only once");
     node.happens("redis-0@1", send_failed("no longer wanted", false));
     assert_eq!(node.todo(&alone), []);
     assert_eq!(node.observed.instances[&"redis-0@1".parse().unwrap()].stage, Stage::Running);

@@ -1,4 +1,4 @@
-//! Makes an image of another image and one more layer.
+//! Creates an image by adding one layer to a base image, like `docker commit`.
 
 use std::io::Read;
 
@@ -12,22 +12,22 @@ use crate::reference::Reference;
 use crate::store::ImageStore;
 use crate::stream::Hashing;
 
-/// The name of a committed image, and what its history says of the new layer.
+/// The name of a committed image and the history entry for its new layer.
 #[derive(Clone, Debug)]
 pub struct Commit {
     /// The new image's name.
     pub reference: Reference,
-    /// When the layer was made, as in RFC 3339.
+    /// Creation time of the layer, in RFC 3339 format.
     pub created: String,
-    /// The command that made the layer.
+    /// The command that created the layer.
     pub created_by: String,
-    /// What the user says about the layer.
+    /// The user's comment on the layer.
     pub comment: String,
 }
 
 impl ImageStore {
-    /// Makes an image of `base` and a layer, which is an uncompressed tar. The new image runs as `base` does: it has the same
-    /// command, variables and user.
+    /// Creates an image from `base` plus `layer`, an uncompressed tar. The new image inherits the command,
+    /// environment and user of `base`.
     pub fn commit(&self, base: &Image, layer: impl Read, commit: &Commit) -> Result<Imported, ImportError> {
         let mut staging =
             Staging::begin(self, ImportOptions::default().max_bytes).map_err(ImportError::Begin)?;
@@ -50,7 +50,8 @@ impl ImageStore {
     }
 }
 
-/// Works on plain JSON, so that fields outside of the OCI's specification stay, such as Docker's `Healthcheck`.
+/// Appends a layer to an image config. Edits raw JSON to preserve non-OCI fields such as Docker's
+/// `Healthcheck`.
 fn add_layer(configuration: &mut Value, diff_id: &Digest, commit: &Commit) {
     let Some(Value::Array(layers)) = configuration.pointer_mut("/rootfs/diff_ids") else { return };
     // A history must have an entry for each layer.

@@ -1,7 +1,7 @@
-//! The archive of `docker save`: `manifest.json` with paths of configurations and layers.
+//! Reads `docker save` archives, whose `manifest.json` lists the paths of each image's config and layers.
 //!
-//! Docker before 25 wrote only this; since then it is a second table of contents beside an OCI layout. It holds no
-//! manifest in OCI's sense, so we write one.
+//! Before version 25, Docker wrote only this format. Newer versions write `manifest.json` alongside an OCI
+//! layout. The format has no OCI manifest, so the import generates one.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ struct SavedImage {
     layers: Vec<String>,
 }
 
-/// All images of the archive, or `None` if the source is no Docker archive.
+/// Returns all images in the archive, or `None` if the source is not a Docker archive.
 pub(super) fn find_images(
     source: &Source,
     staging: &mut Staging<'_>,
@@ -42,7 +42,7 @@ pub(super) fn find_images(
     Ok(Some(candidates))
 }
 
-/// The names Docker gave to the images of an OCI layout that also has a `manifest.json`.
+/// Returns Docker's image names by config digest, for an OCI layout that also has a `manifest.json`.
 pub(super) fn names_by_config(
     source: &Source,
     staging: &mut Staging<'_>,
@@ -57,7 +57,7 @@ pub(super) fn names_by_config(
     Ok(names)
 }
 
-/// Writes and stages an OCI manifest for a configuration and layers that are staged.
+/// Generates and stages an OCI manifest for an already staged config and layers.
 pub(super) fn write_manifest(
     config: &Blob,
     layers: &[Blob],

@@ -1,4 +1,4 @@
-//! What can go wrong in an import.
+//! Errors of an image import.
 
 use std::io;
 
@@ -9,116 +9,102 @@ use crate::image::ImageError;
 use crate::reference::{Reference, ReferenceError};
 use crate::store::StoreError;
 
-/// Why an import failed. Nothing of it is visible in the store then.
+/// An error importing an image. A failed import leaves nothing visible in the store.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The store has no room or right for work in progress.
-    #[error("prepare the import")]
+    /// The store's staging area is unusable, for example because it is full or not writable.
+    #[error("failed to stage the image import")]
     Begin(#[source] io::Error),
     /// The archive is unreadable or truncated.
-    #[error("read the image archive")]
+    #[error("failed to read the image archive")]
     Archive(#[source] io::Error),
     /// One file of the archive is unreadable, truncated or too large.
-    #[error("read `{entry}` of the image archive")]
+    #[error("failed to read `{entry}` from the image archive")]
     Entry {
-        /// Its path in the archive.
+        /// Path of the file in the archive.
         entry: String,
-        /// What went wrong.
         #[source]
         cause: io::Error,
     },
-    /// Neither an OCI layout nor a Docker archive.
+    /// The source is neither an OCI layout nor a Docker archive.
     #[error("not an image: the archive has neither index.json (OCI layout) nor manifest.json (docker save)")]
     NotAnImage,
-    /// Something refers to a file that is not there.
-    #[error("the image archive lacks `{path}`")]
+    /// A manifest or index references a file that is not in the archive.
+    #[error("`{path}` not found in the image archive")]
     Missing {
-        /// The path.
         path: String,
     },
-    /// A blob's content is not what its name says.
-    #[error("`{entry}` of the image archive has the digest {actual}")]
+    /// A blob's content doesn't match the digest in its name.
+    #[error("digest mismatch: `{entry}` in the image archive has digest {actual}")]
     WrongDigest {
-        /// Its path in the archive.
+        /// Path of the blob in the archive.
         entry: String,
-        /// The digest of its content.
         actual: Digest,
     },
-    /// A blob's size is not what its descriptor says.
-    #[error("`{entry}` of the image archive has {actual} bytes, expected {expected}")]
+    /// A blob's size doesn't match its descriptor.
+    #[error("size mismatch: `{entry}` in the image archive has {actual} bytes, expected {expected}")]
     WrongSize {
-        /// Its path in the archive.
+        /// Path of the blob in the archive.
         entry: String,
-        /// The descriptor's size.
         expected: u64,
-        /// The real size.
         actual: u64,
     },
-    /// A document is not what it should be.
-    #[error("`{path}` of the image archive cannot be understood")]
+    /// A JSON document in the archive is malformed.
+    #[error("failed to parse `{path}` in the image archive")]
     Document {
-        /// Its path in the archive.
         path: String,
-        /// Where.
         #[source]
         cause: serde_json::Error,
     },
-    /// An index in an index in an index.
+    /// Image indexes are nested more deeply than allowed.
     #[error("index {digest} is nested too deeply")]
     Depth {
         /// The innermost index.
         digest: Digest,
     },
-    /// No image for this machine.
+    /// The archive has no image for the requested platform.
     #[error("the image archive has no image for linux/{architecture}")]
     Platform {
-        /// The wanted architecture.
         architecture: String,
     },
-    /// The image's own documents do not fit together.
-    #[error("image {manifest} is not usable")]
+    /// The image's manifest or config is invalid, or the two are inconsistent.
+    #[error("invalid image {manifest}")]
     Image {
-        /// The manifest.
         manifest: Digest,
-        /// Why.
         #[source]
         cause: ImageError,
     },
-    /// A document of ours could not be put together.
-    #[error("write the image's documents")]
+    /// Generating an OCI manifest or config failed.
+    #[error("failed to generate the image manifest or config")]
     Specification(#[source] OciSpecError),
-    /// The archive's own name for an image is no reference.
-    #[error("the image archive's own name is unusable; give the image a name")]
+    /// An image name in the archive is not a valid reference.
+    #[error("the image archive contains an invalid image name; specify a name for the image")]
     Name(#[source] ReferenceError),
-    /// The archive names no image, and neither did the caller.
-    #[error("the image archive does not name its image; give the image a name")]
+    /// Neither the archive nor the caller provides an image name.
+    #[error("the image archive contains no image name; specify a name for the image")]
     Nameless,
-    /// The caller named one image, but there are several.
-    #[error("the archive has several images, none of them called {wanted}: {}", names.join(", "))]
+    /// The archive contains multiple images, and none matches the requested name.
+    #[error("the image archive contains multiple images, and none is named {wanted} (found: {})", names.join(", "))]
     Ambiguous {
-        /// The caller's name.
         wanted: Reference,
-        /// The archive's names.
+        /// The image names found in the archive.
         names: Vec<String>,
     },
-    /// The caller pinned another digest.
-    #[error("the image archive has {actual}, not {wanted}")]
+    /// The image's digest differs from the one in the requested reference.
+    #[error("digest mismatch: the image archive contains {actual}, expected {wanted}")]
     Pinned {
-        /// The caller's reference.
         wanted: Reference,
-        /// The manifest's digest.
+        /// Digest of the manifest in the archive.
         actual: Digest,
     },
     /// The verified blobs could not be moved into the store.
-    #[error("add image {manifest} to the store")]
+    #[error("failed to add image {manifest} to the store")]
     Commit {
-        /// The manifest.
         manifest: Digest,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
-    /// The image could not be named.
-    #[error("name the imported images")]
+    /// The references of the imported images could not be stored.
+    #[error("failed to tag the imported images")]
     Register(#[source] StoreError),
 }

@@ -1,4 +1,5 @@
-//! The OCI image layout: `index.json` and `blobs/sha256/`, as written by Docker 25+, skopeo, buildah and ourselves.
+//! Reads the OCI image layout (`index.json` and `blobs/sha256/`), as written by Docker 25+, skopeo, buildah
+//! and Dray.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +9,14 @@ use super::source::{Source, parse_document};
 use super::{Candidate, ImportError, Staging, docker};
 use crate::digest::{Blob, Digest};
 
-/// Index in index in index: real layouts need two levels.
+/// Maximum nesting depth of image indexes. Real layouts need two levels.
 const MAX_DEPTH: usize = 4;
-/// What `docker save` and containerd call the image.
+/// The annotation in which `docker save` and containerd store the full image name.
 const FULL_NAME: &str = "io.containerd.image.name";
-/// A full name or only a tag, depending on the writer.
+/// The OCI annotation that holds either a full image name or only a tag, depending on the writer.
 pub(crate) const REF_NAME: &str = "org.opencontainers.image.ref.name";
 
-/// An image index, or as much of it as choosing a manifest takes.
+/// The subset of an image index that is needed to select a manifest.
 #[derive(Deserialize)]
 struct Index {
     manifests: Vec<Descriptor>,
@@ -36,14 +37,15 @@ struct Platform {
     os: String,
 }
 
-/// An index has `manifests`, a manifest has `config`; media types differ between writers, this does not.
+/// An index or a manifest. They are told apart by their `manifests` or `config` field, because media types
+/// vary between writers.
 #[derive(Deserialize)]
 struct Document {
     manifests: Option<Vec<Descriptor>>,
     config: Option<Descriptor>,
 }
 
-/// All images of the layout that fit the architecture, or `None` if the source is no OCI layout.
+/// Returns the layout's images for `architecture`, or `None` if the source is not an OCI layout.
 pub(super) fn find_images(
     source: &Source,
     staging: &mut Staging<'_>,
@@ -74,7 +76,7 @@ struct Reader<'r, 's> {
 }
 
 impl Reader<'_, '_> {
-    /// Follows a descriptor to the manifest of the wanted architecture and that manifest's configuration.
+    /// Resolves a descriptor to the manifest and config digests for the requested architecture.
     fn resolve(
         &mut self,
         descriptor: &Descriptor,
@@ -99,7 +101,7 @@ impl Reader<'_, '_> {
         Ok(None)
     }
 
-    /// Stages configuration and layers of a manifest. The archive may leave out what the store has.
+    /// Stages a manifest's config and layers. The archive may omit blobs that the store already has.
     fn stage_blobs(&mut self, manifest: &Digest) -> Result<(), ImportError> {
         #[derive(Deserialize)]
         struct Manifest {
@@ -118,7 +120,8 @@ impl Reader<'_, '_> {
         let path = blob_path(digest);
         let known =
             self.staging.find(digest).map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
-        // A damaged archive is refused on every node, also on one whose store has the blob.
+        // Prefer the archive's copy, so that a corrupt archive is rejected even by a node that already has
+        // the blob.
         let blob = self.source.find(&path, self.staging)?.or(known);
         let blob = blob.ok_or(ImportError::Missing { path: path.clone() })?;
         if blob.digest != *digest {
@@ -142,7 +145,7 @@ impl Descriptor {
 
     fn names(&self) -> Vec<String> {
         let annotation = |key| self.annotations.as_ref().and_then(|annotations| annotations.get(key));
-        // Without a separator it is only a tag, and a tag is no name.
+        // A value without a separator is only a tag, which can't serve as an image name.
         let full = |name: &&String| name.contains([':', '/', '@']);
         annotation(FULL_NAME).or_else(|| annotation(REF_NAME).filter(full)).into_iter().cloned().collect()
     }

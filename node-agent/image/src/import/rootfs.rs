@@ -1,4 +1,4 @@
-//! A plain tar of a root file system becomes an image of one layer, with a configuration the caller gives.
+//! Builds a single-layer image from a root file system tar and a caller-supplied config.
 
 use std::io::{self, Read};
 
@@ -10,7 +10,7 @@ use crate::config::ImageConfig;
 use crate::digest::{Blob, Digest};
 use crate::stream::{Hashing, Limited};
 
-/// Stages the layer, a configuration and a manifest.
+/// Stages the tar as a layer, together with a generated config and manifest.
 pub(super) fn build_image(
     reader: impl Read,
     config: &ImageConfig,

@@ -1,4 +1,4 @@
-//! Where an import reads from: an archive, staged file by file as it streams past, or a directory.
+//! The input of an import: a directory, or an archive whose files are staged as it is streamed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,29 +16,30 @@ use crate::digest::Blob;
 use crate::image::MAX_DOCUMENT_BYTES;
 use crate::stream::{Entry, each_entry, read_document};
 
-/// Layout archives hold a handful of files per layer; an archive with more entries is a root file system.
+/// Maximum number of entries in an image archive. Image archives hold a few files per layer, so a larger
+/// archive must be a root file system.
 const MAX_ARCHIVE_ENTRIES: u64 = 100_000;
-/// Only a root file system has these directories.
+/// Top-level directories that identify an archive as a root file system and not an image.
 const ROOT_DIRECTORIES: [&str; 7] = ["bin", "lib", "opt", "sbin", "srv", "usr", "var"];
-/// Links within an archive lead to a file in one step; more is a loop.
+/// Maximum number of links followed within an archive. Real archives need one step, so more indicates a loop.
 const MAX_LINK_STEPS: usize = 4;
 
 /// The files of the image archive or directory that is being imported.
 pub(crate) enum Source {
-    /// An archive's files, all staged, by path.
+    /// The entries of an archive by path. All of its files are already staged.
     Archive(BTreeMap<String, Item>),
-    /// A directory; its files are staged when asked for.
+    /// A directory whose files are staged on demand.
     Directory(OwnedFd),
 }
 
-/// What an archive has at a path.
+/// A staged file or a link in an image archive.
 pub(crate) enum Item {
     File(Blob),
     Link(String),
 }
 
 impl Source {
-    /// Reads an archive, compressed or not, to its end.
+    /// Reads a possibly compressed archive to the end and stages its files.
     pub(crate) fn read_archive(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
         let reader = Decompressed::new(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
@@ -60,7 +61,7 @@ impl Source {
         Ok(Self::Archive(items))
     }
 
-    /// Opens an unpacked layout.
+    /// Opens a directory that contains an unpacked OCI layout.
     pub(crate) fn open_directory(path: &Path) -> Result<Self, ImportError> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = rustix::fs::open(path, flags, Mode::empty())
@@ -68,7 +69,7 @@ impl Source {
         Ok(Self::Directory(dir))
     }
 
-    /// The file at this path, staged; `None` when there is none.
+    /// Stages and returns the file at `path`, or `None` if it doesn't exist.
     pub(crate) fn find(&self, path: &str, staging: &mut Staging<'_>) -> Result<Option<Blob>, ImportError> {
         match self {
             Self::Archive(items) => Ok(follow(items, path)),
@@ -82,7 +83,7 @@ impl Source {
         }
     }
 
-    /// The JSON document at this path; `None` when there is none.
+    /// Parses the JSON document at `path`. Returns `None` if it doesn't exist.
     pub(crate) fn document<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -140,13 +141,13 @@ fn follow(items: &BTreeMap<String, Item>, path: &str) -> Option<Blob> {
     None
 }
 
-/// A symbolic link's target as a path of the archive. Only text is computed; no file system is asked.
+/// Resolves a symlink's target to a path within the archive. Purely lexical, with no file system access.
 fn beside(link: &str, target: &str) -> String {
     let parent = link.rsplit_once('/').map_or("", |(parent, _)| parent);
     if target.starts_with('/') { clean_path(target) } else { clean_path(&format!("{parent}/{target}")) }
 }
 
-/// Without empty, `.` and `..` components; `..` never leaves the root.
+/// Normalizes a path by resolving empty, `.` and `..` components. `..` never leaves the root.
 fn clean_path(path: &str) -> String {
     let mut clean: Vec<&str> = Vec::new();
     for part in path.split('/') {
@@ -159,7 +160,7 @@ fn clean_path(path: &str) -> String {
     clean.join("/")
 }
 
-/// Opens a regular file whose path may come out of an untrusted document: it stays beneath the directory.
+/// Opens a regular file by an untrusted path, which is not allowed to escape `dir`.
 fn open_beneath(dir: &OwnedFd, path: &str) -> io::Result<Option<File>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;

@@ -1,7 +1,8 @@
-//! Where an import's blobs wait until the whole import is known to be good.
+//! The staging area that holds an import's blobs until the whole import has been verified.
 //!
-//! Staged blobs live in a directory under `tmp/` that goes when the import ends, well or badly. [`Staging::commit`]
-//! moves the wanted ones among the store's blobs; until an image is named, garbage collection may take them again.
+//! Staged blobs live in a directory under `tmp/` that is removed when the import succeeds or fails.
+//! [`Staging::commit`] moves the selected blobs into the store, where they remain eligible for garbage
+//! collection until an image that uses them is named.
 
 use crate::digest::{Blob, Digest};
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ pub(crate) struct Staging<'s> {
     sizes: BTreeMap<Digest, u64>,
     bytes_left: u64,
     dir: TempDir,
-    // Dropped after `dir`: whoever then gets the lock finds no work of ours.
+    // Dropped after `dir`, so that the next lock holder finds no leftovers.
     _lock: Lock,
 }
 
@@ -32,7 +33,7 @@ impl<'s> Staging<'s> {
         Ok(Self { store, sizes: BTreeMap::new(), bytes_left: max_bytes, dir, _lock: lock })
     }
 
-    /// Stages what the reader gives, to its end.
+    /// Stages the reader's entire content as a blob.
     pub(crate) fn add(&mut self, reader: impl Read) -> io::Result<Blob> {
         let mut file = NamedTempFile::new_in(self.dir.path())?;
         let mut reader = Hashing::new(Limited::new(self.store.reserve.guard(reader), self.bytes_left));
@@ -44,7 +45,7 @@ impl<'s> Staging<'s> {
         Ok(Blob { digest, size })
     }
 
-    /// The blob of this digest, staged or already in the store.
+    /// Looks up a blob by digest, first among the staged blobs and then in the store.
     pub(crate) fn find(&self, digest: &Digest) -> io::Result<Option<Blob>> {
         let size = match self.sizes.get(digest) {
             Some(size) => *size,
@@ -57,7 +58,7 @@ impl<'s> Staging<'s> {
         Ok(Some(Blob { digest: digest.clone(), size }))
     }
 
-    /// Opens a blob that [`find`](Self::find) knows.
+    /// Opens a staged or stored blob.
     pub(crate) fn open(&self, digest: &Digest) -> io::Result<File> {
         if self.sizes.contains_key(digest) {
             File::open(self.dir.path().join(digest.hex()))
@@ -66,14 +67,14 @@ impl<'s> Staging<'s> {
         }
     }
 
-    /// Makes these blobs part of the store, durably.
+    /// Durably moves the given staged blobs into the store.
     pub(crate) fn commit<'d>(&mut self, digests: impl IntoIterator<Item = &'d Digest>) -> io::Result<()> {
         for digest in digests {
             if self.sizes.remove(digest).is_none() {
                 continue;
             }
             let staged = self.dir.path().join(digest.hex());
-            // The bytes first, then the name that vouches for them.
+            // Sync before the rename, because a blob's file name asserts that its content is valid.
             File::open(&staged)?.sync_all()?;
             fs::rename(&staged, self.store.blob_path(digest))?;
         }

@@ -1,4 +1,5 @@
-//! Copies a directory out of an image. The files pass through a tar stream, so that they are written as safely as a layer is.
+//! Copies a directory out of an image. The files pass through a tar stream, so they get the same safety
+//! checks as an unpacked layer.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -9,8 +10,8 @@ use super::{LayerError, UnpackLimits, layer};
 use crate::files::Files;
 
 impl Files<'_> {
-    /// Gives the directory `to` the owner, the mode, and the files, links and directories of the image's directory `from`. Does
-    /// nothing if the image has no such directory. Nobody else may write to `to` meanwhile.
+    /// Copies the contents, owner and mode of the image's directory `from` to the directory `to`. Does
+    /// nothing if the image has no such directory. `to` must have no concurrent writers.
     pub fn copy_directory(&self, from: &Path, to: &Path) -> Result<(), LayerError> {
         if !self.metadata(from).is_some_and(|found| found.is_dir()) {
             return Ok(());
@@ -32,7 +33,7 @@ impl Files<'_> {
         let mut left = vec![PathBuf::from(".")];
         while let Some(path) = left.pop() {
             let sources = self.sources(&from.join(&path));
-            // A higher layer has deleted the file.
+            // A higher layer deleted the file.
             let Some(top) = sources.first() else { continue };
             let kind = top.symlink_metadata()?.file_type();
             if kind.is_dir() {

@@ -1,4 +1,4 @@
-//! What a layer's archive says about one entry, checked.
+//! Parses and validates the header of one entry in a layer's archive.
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -13,44 +13,39 @@ use crate::pax::{Records, number};
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// Why an entry cannot be unpacked.
+/// An error unpacking one entry of a layer's archive.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// `..` in a path or hard link, or a whiteout of `.` or `..`.
-    #[error("the path leads out of the layer")]
+    #[error("the path escapes the layer root")]
     Outside,
-    /// A kind of entry a layer must not have.
-    #[error("unsupported kind of entry `{}`", char::from(*.0))]
+    /// The tar entry type is not allowed in a layer.
+    #[error("unsupported tar entry type `{}`", char::from(*.0))]
     Kind(u8),
-    /// A number, time or name that cannot be.
-    #[error("bad {field}")]
+    /// A header field, such as an ID, timestamp or link name, has an invalid value.
+    #[error("invalid {field} field in the tar header")]
     Field {
-        /// Which.
         field: &'static str,
     },
-    /// The header cannot be read.
-    #[error("read the entry's header")]
+    #[error("failed to read the tar header")]
     Header(#[source] io::Error),
-    /// The content ends early.
-    #[error("the content ends after {actual} of {expected} bytes")]
+    /// The content is shorter than the header declares.
+    #[error("content is truncated after {actual} of {expected} bytes")]
     Truncated {
-        /// Bytes announced.
         expected: u64,
-        /// Bytes there.
         actual: u64,
     },
-    /// The file system refused.
-    #[error("{action}")]
+    /// A file system operation failed.
+    #[error("failed to {action}")]
     Io {
-        /// What we were doing.
+        /// The failed operation, as a verb phrase.
         action: &'static str,
-        /// The system's answer.
         #[source]
         cause: io::Error,
     },
 }
 
-/// What to create.
+/// The kind of file that a tar entry creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Node {
     Directory,
@@ -67,11 +62,11 @@ pub(super) enum Node {
         kind: FileType,
         device: Dev,
     },
-    /// Marks the archive, not a file.
+    /// A global PAX header, which describes the archive and creates no file.
     Nothing,
 }
 
-/// Owner, mode, time and extended attributes.
+/// An entry's owner, mode, modification time and extended attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Metadata {
     pub(super) uid: u32,
@@ -81,7 +76,8 @@ pub(super) struct Metadata {
     pub(super) xattrs: Vec<(OsString, Vec<u8>)>,
 }
 
-/// A path of the archive relative to the layer's root; absolute ones mean the same.
+/// Converts an archive path to a path relative to the layer's root. A leading `/` is ignored, and `..` is
+/// rejected.
 pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
     let mut path = PathBuf::new();
     for component in Path::new(std::ffi::OsStr::from_bytes(bytes)).components() {
@@ -94,14 +90,14 @@ pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
     Ok(path)
 }
 
-/// What the entry asks to be created.
+/// Determines the kind of file that the entry creates.
 pub(super) fn read_node(entry: &tar::Entry<'_, impl Read>) -> Result<Node, EntryError> {
     let header = entry.header();
     let link =
         || entry.link_name_bytes().filter(|name| !name.is_empty()).ok_or(EntryError::Field { field: "link" });
     Ok(match header.entry_type() {
         EntryType::Directory => Node::Directory,
-        // Old archives mark a directory only by its name.
+        // Old archives mark a directory only by a trailing slash.
         EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => Node::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             Node::File { size: entry.size() }
@@ -122,7 +118,7 @@ fn special(kind: FileType, header: &Header) -> Result<Node, EntryError> {
     Ok(Node::Special { kind, device: makedev(major, minor) })
 }
 
-/// Reads what the header and its PAX records say; PAX wins.
+/// Reads an entry's metadata from its header and PAX records. PAX records take precedence.
 pub(super) fn read_metadata(header: &Header, records: &Records<'_>) -> Result<Metadata, EntryError> {
     let xattr = |(key, value): (&[u8], &[u8])| {
         let name = key.strip_prefix(XATTR_PREFIX).filter(|name| accepted_xattr(name))?;
@@ -138,7 +134,7 @@ pub(super) fn read_metadata(header: &Header, records: &Records<'_>) -> Result<Me
     })
 }
 
-/// The number in a field of the header. Some tools leave a field blank for zero.
+/// Returns a numeric header field, treating a blank one as zero because some tools write zero that way.
 fn or_zero(field: &[u8], value: io::Result<u64>) -> Option<u64> {
     value.ok().or_else(|| field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0))
 }
@@ -154,19 +150,19 @@ fn modified(header: &Header, records: &Records<'_>) -> Option<Timespec> {
     }
 }
 
-/// The largest id means "leave as it is" to chown(2), so it is none.
+/// Reads a UID or GID. Rejects `u32::MAX`, which chown(2) interprets as "leave unchanged".
 fn id(in_header: Option<u64>, records: &Records<'_>, field: &'static str) -> Result<u32, EntryError> {
     let id = records.get(field).map_or(in_header, number).and_then(|id| u32::try_from(id).ok());
     id.filter(|id| *id != u32::MAX).ok_or(EntryError::Field { field })
 }
 
-/// `trusted.overlay.*` would let an image redirect overlayfs to other paths; `security.selinux` and the like belong
-/// to the host.
+/// Whether an xattr from an image is applied. `trusted.overlay.*` would let an image redirect overlayfs to
+/// other paths, and `security.selinux` and similar attributes belong to the host.
 fn accepted_xattr(name: &[u8]) -> bool {
     name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_")
 }
 
-/// PAX times are decimal seconds, possibly negative and with a fraction.
+/// Parses a PAX timestamp: decimal seconds, possibly negative or fractional.
 fn parse_time(text: &str) -> Option<Timespec> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits: String = fraction.chars().chain(std::iter::repeat('0')).take(9).collect();

@@ -1,4 +1,4 @@
-//! One layer's tar, entry by entry, into a tree: files, and marks for what lower layers lose.
+//! Unpacks one layer's tar into a directory tree, converting OCI whiteouts to their overlayfs form.
 
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +11,7 @@ use crate::pax::Records;
 use crate::stream::{Entry, Limited, each_entry_with_headers};
 
 const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
-/// aufs' own bookkeeping, in archives of old Docker versions.
+/// Prefix of aufs metadata entries, which appear in archives from old Docker versions.
 const AUFS_PREFIX: &[u8] = b".wh..wh.";
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
 
@@ -30,14 +30,16 @@ pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> R
     unpacker.tree.finish().map_err(LayerError::Publish)
 }
 
-/// Some builders end a layer right after its last file, and other engines accept that. A file that is cut short has failed before.
+/// Whether the error only means that the archive lacks its final padding. Some builders end a layer right
+/// after its last file, and other engines accept that. A truncated file fails earlier with a different error.
 fn lacks_padding(error: &LayerError) -> bool {
     matches!(error, LayerError::Archive(cause) if cause.to_string() == "unexpected EOF during skip")
 }
 
 struct Unpacker {
     tree: Tree,
-    /// Sparse files can be larger than their part of the archive, so files are counted besides it.
+    /// Remaining allowance for file content. Tracked separately from the archive size, because sparse files
+    /// can be larger than their archive entries.
     bytes_left: u64,
 }
 
@@ -48,7 +50,7 @@ impl Unpacker {
         let path = relative_path(recorded.unwrap_or(&entry.path_bytes()))?;
         let name = path.file_name().unwrap_or_default().as_bytes();
         if name == OPAQUE_MARK {
-            let place = self.tree.place(&path).map_err(io_error("find the directory"))?;
+            let place = self.tree.place(&path).map_err(io_error("resolve the parent directory"))?;
             return self.tree.opaque_parent(&place).map_err(io_error("make the directory opaque"));
         }
         if name.starts_with(AUFS_PREFIX) {
@@ -65,7 +67,7 @@ impl Unpacker {
             return Err(EntryError::Outside);
         }
         let path = mark.with_file_name(std::ffi::OsStr::from_bytes(hidden));
-        let place = self.tree.place(&path).map_err(io_error("find the directory"))?;
+        let place = self.tree.place(&path).map_err(io_error("resolve the parent directory"))?;
         self.tree.whiteout(&place).map_err(io_error("create the whiteout"))
     }
 
@@ -80,7 +82,7 @@ impl Unpacker {
             return Ok(());
         }
         let metadata = read_metadata(entry.header(), records)?;
-        let place = self.tree.place(path).map_err(io_error("find the directory"))?;
+        let place = self.tree.place(path).map_err(io_error("resolve the parent directory"))?;
         match &node {
             Node::Nothing => return Ok(()),
             Node::Directory => {
@@ -94,12 +96,12 @@ impl Unpacker {
             Node::Special { kind, device } => {
                 self.tree.special(&place, *kind, *device).map_err(io_error("create the device or FIFO"))?;
             }
-            // Another name of a file that has its metadata already.
+            // A hard link shares the metadata that its target already has.
             Node::HardLink { target } => return self.link(&place, target),
         }
         let is_symlink = matches!(node, Node::Symlink { .. });
         place.set_metadata(&metadata, is_symlink).map_err(io_error("set owner, mode and attributes"))?;
-        place.set_time(metadata.modified).map_err(io_error("set the time"))
+        place.set_time(metadata.modified).map_err(io_error("set the modification time"))
     }
 
     fn write_file<R: Read>(
@@ -123,7 +125,7 @@ impl Unpacker {
     }
 
     fn link(&mut self, place: &Place, target: &Path) -> Result<(), EntryError> {
-        let target = self.tree.existing_place(target).map_err(io_error("find the link's target"))?;
+        let target = self.tree.existing_place(target).map_err(io_error("resolve the hard link target"))?;
         self.tree.hard_link(place, &target).map_err(io_error("create the hard link"))
     }
 }

@@ -1,4 +1,5 @@
-//! Writes sparse files with their holes. The four formats are in the manual of GNU tar, "Storing Sparse Files".
+//! Writes sparse files, preserving their holes. The four formats are described in the GNU tar manual,
+//! "Storing Sparse Files".
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -6,17 +7,17 @@ use std::os::unix::fs::FileExt;
 
 use crate::pax::{BLOCK_BYTES, Records, number};
 
-/// A block of a file system that needs no room.
+/// An all-zero file system block, which can be left as a hole.
 const ZEROS: [u8; 4096] = [0; 4096];
-/// How many blocks the list of a file's parts may have: 8 MiB. The list is kept in memory.
+/// Maximum size of a sparse map in tar blocks (8 MiB), because the map is held in memory.
 const MAP_BLOCKS_MAX: usize = 16_384;
 
-/// The size of a file with its holes, if the entry is sparse in one of the PAX formats.
+/// Returns the file's logical size including holes, if the entry is sparse in one of the PAX formats.
 pub(super) fn pax_size(records: &Records<'_>) -> Option<u64> {
     number(records.get("GNU.sparse.realsize").or_else(|| records.get("GNU.sparse.size"))?)
 }
 
-/// Writes a file of a PAX format, whose content consists of the parts between the holes.
+/// Writes a PAX-format sparse file, whose archive content is only the data segments between the holes.
 pub(super) fn write_parts(
     content: &mut impl Read,
     records: &Records<'_>,
@@ -40,7 +41,8 @@ pub(super) fn write_parts(
     file.set_len(size)
 }
 
-/// Writes a file of the old GNU format, whose holes the `tar` crate reads as zeros. Returns the file's size.
+/// Writes a sparse file in the old GNU format, whose holes the `tar` crate expands to zeros. Returns the
+/// file's size.
 pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::Result<u64> {
     let (mut buffer, mut size) = (vec![0; 16 * ZEROS.len()], 0);
     loop {
@@ -57,14 +59,16 @@ pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::R
     }
 }
 
-/// The offset and length of each part. Version 0.0 has a record for each number, and version 0.1 one for all.
+/// Reads the sparse map (offset and length of each segment) from PAX records. Format 0.0 has one record per
+/// number, and format 0.1 has a single list.
 fn recorded_map(records: &Records<'_>) -> Option<Vec<u64>> {
     let keys: [&[u8]; 3] = [b"GNU.sparse.offset", b"GNU.sparse.numbytes", b"GNU.sparse.map"];
     let lists = records.iter().filter(|(key, list)| keys.contains(key) && !list.is_empty());
     lists.flat_map(|(_, list)| list.split(|byte| *byte == b',')).map(number).collect()
 }
 
-/// The offset and length of each part in version 1.0. The content begins with them, one on each line, after the number of parts.
+/// Reads the sparse map of format 1.0 from the start of the content: the segment count, then each offset and
+/// length, one number per line.
 fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
     let (mut numbers, mut line) = (Vec::new(), Vec::new());
     let mut block = [0; BLOCK_BYTES];
@@ -86,5 +90,5 @@ fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
 }
 
 fn malformed() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the list of the sparse file's parts is malformed")
+    io::Error::new(io::ErrorKind::InvalidData, "malformed sparse file map")
 }

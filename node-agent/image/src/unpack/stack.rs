@@ -1,8 +1,9 @@
-//! Makes a stack that overlayfs can mount out of an image's layers.
+//! Builds the list of overlayfs lower directories for an image.
 //!
-//! A layer may have `tmp/seed` and no entry for `tmp`. Such an *implied* directory should keep the owner and mode that a
-//! lower layer gave it, but overlayfs shows those of the highest layer. The layer itself can't be corrected, because images
-//! with different lower layers share it. So the image gets one more layer on top, which has only these directories.
+//! A layer may contain `tmp/seed` without an entry for `tmp`. Such an *implied* directory should keep the
+//! owner and mode from a lower layer, but overlayfs shows those of the topmost layer. The layer itself can't
+//! be fixed, because it is shared by images with different lower layers. So the image gets a synthetic top
+//! layer that contains only these directories.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,15 +22,17 @@ use crate::files::{Files, is_marked, walk};
 use crate::image::Image;
 use crate::store::ImageStore;
 
-/// The attributes that say who may use a directory, beside its mode.
+/// The xattrs that hold a directory's POSIX ACLs.
 const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
-/// The longest value of an attribute (xattr(7)).
+/// Maximum size of an xattr value (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
-/// Implied directories that lie deeper keep the default owner and mode. The work grows with the cube of the depth.
+/// Maximum depth at which implied directories are fixed, because the cost is cubic in the depth. Deeper ones
+/// keep the default owner and mode.
 const IMPLIED_DEPTH_MAX: usize = 32;
 
 impl ImageStore {
-    /// Unpacks an image if necessary, and returns the directories that make a container's root, the lowest first.
+    /// Unpacks an image if necessary and returns the layer directories of a container's root file system,
+    /// lowest first.
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let mut layers = without_repeats(&self.unpack(image, limits)?);
         if layers.iter().skip(1).any(|layer| is_marked(layer, IMPLIES)) {
@@ -57,8 +60,8 @@ impl ImageStore {
     }
 }
 
-/// Keeps the highest of equal layers, which repeats all that the lower ones do. overlayfs refuses a directory that is named
-/// twice, and many images have the empty layer several times.
+/// Removes duplicate layers, keeping the topmost copy, which has the same effect as all of them. overlayfs
+/// rejects duplicate directories, and many images contain the empty layer several times.
 fn without_repeats(layers: &[PathBuf]) -> Vec<PathBuf> {
     let is_last = |(at, layer): &(usize, &PathBuf)| !layers[at + 1..].contains(layer);
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
@@ -69,13 +72,13 @@ fn write_implied(layers: &[PathBuf], mut tree: Tree) -> io::Result<()> {
     for path in implied(layers)? {
         let sources = Files::new(layers).sources(&path);
         let listed = sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
-        // A higher layer may have removed the directory, or replaced it.
+        // A higher layer may have removed or replaced the directory.
         let Some(listed) = listed.filter(|listed| !listed.is_symlink() && listed.is_dir()) else { continue };
         let place = tree.place(&path)?;
         tree.directory(&place)?;
         made.push((path, describe(listed)?));
     }
-    // After all are made: a new directory would inherit its parent's ACL, and change its parent's time.
+    // Set metadata last: creating a directory would inherit its parent's ACL and change its parent's mtime.
     made.iter().try_for_each(|(path, metadata)| {
         let place = tree.place(path)?;
         place.set_metadata(metadata, false)?;
@@ -83,7 +86,7 @@ fn write_implied(layers: &[PathBuf], mut tree: Tree) -> io::Result<()> {
     })
 }
 
-/// The directories that layers above the lowest imply, and their parents.
+/// Returns the implied directories of all layers except the lowest, together with their ancestors.
 fn implied(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     let mut paths = BTreeSet::new();
     for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, IMPLIES)) {

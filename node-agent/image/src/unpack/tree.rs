@@ -1,7 +1,7 @@
-//! A directory tree that nothing written through it can leave.
+//! Confined writes to a layer's directory tree: no path can escape its root.
 //!
-//! Every path is resolved by `openat2` with `RESOLVE_IN_ROOT`: symbolic links of the layer, absolute ones too, lead
-//! to places within the layer only. The last component is never followed.
+//! Every path is resolved by `openat2` with `RESOLVE_IN_ROOT`, so the layer's symlinks, including absolute
+//! ones, only resolve within the layer. The last path component is never followed.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -21,30 +21,32 @@ use rustix::io::Errno;
 use super::entry::Metadata;
 use crate::files::OPAQUE;
 
-/// The attribute of a directory for which its layer has no entry.
+/// The xattr that marks a directory as implied: created as a parent, with no entry of its own in the layer.
 pub(super) const IMPLIED: &str = "trusted.dray.implied";
-/// The attribute of a layer's root that says that the layer may have such directories.
+/// The xattr on a layer's root that indicates that the layer may contain implied directories.
 pub(super) const IMPLIES: &str = "trusted.dray.implies";
 const IMPLIED_MODE: u32 = 0o755;
-/// `openat2` answers EAGAIN when a rename anywhere could have disturbed its `..` checks.
+/// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may have
+/// affected its `..` checks.
 const MAX_RESOLVE_TRIES: usize = 64;
 
 /// The root of a layer that is being unpacked.
 pub(super) struct Tree {
     root: Rc<OwnedFd>,
-    /// Entries come directory by directory; this saves a resolution for most.
+    /// The most recently resolved parent directory. Entries are grouped by directory, so this avoids most
+    /// lookups.
     last_parent: Option<(PathBuf, Rc<OwnedFd>)>,
-    /// Set at the end, because creating entries changes them.
+    /// Directory mtimes. Applied last, because creating entries changes them.
     directory_times: BTreeMap<PathBuf, Timespec>,
 }
 
-/// A name in an open directory.
+/// A location in the tree: an open parent directory and a file name in it.
 pub(super) struct Place {
     parent: Rc<OwnedFd>,
     name: OsString,
 }
 
-/// What is at a place already.
+/// The kind of file that already exists at a location.
 enum Occupant {
     Nobody,
     Directory,
@@ -53,14 +55,14 @@ enum Occupant {
 }
 
 impl Tree {
-    /// Takes an empty directory as the root.
+    /// Opens the empty directory `root` as the root of the tree.
     pub(super) fn new(root: &Path) -> io::Result<Self> {
         let fd = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         chmodat(&fd, ".", Mode::from_raw_mode(IMPLIED_MODE), AtFlags::empty())?;
         Ok(Self { root: Rc::new(fd), last_parent: None, directory_times: BTreeMap::new() })
     }
 
-    /// Where a path leads; parents that no entry has named are created.
+    /// Resolves `path` to a location, creating any missing parents as implied directories.
     pub(super) fn place(&mut self, path: &Path) -> io::Result<Place> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(Place { parent: Rc::clone(&self.root), name: ".".into() });
@@ -75,7 +77,7 @@ impl Tree {
         Ok(Place { parent: fd, name: name.to_owned() })
     }
 
-    /// Where a path leads that must exist already.
+    /// Resolves `path` to a location. Its parent directories must already exist.
     pub(super) fn existing_place(&self, path: &Path) -> io::Result<Place> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::IsADirectory.into());
@@ -98,7 +100,7 @@ impl Tree {
 
     fn ensure_directories(&mut self, path: &Path) -> io::Result<OwnedFd> {
         match self.resolve(path) {
-            // A whiteout may be in the way of a directory that is only implied.
+            // `NotADirectory` can mean that a whiteout is in the way of an implied directory.
             Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
             result => return result,
         }
@@ -116,7 +118,7 @@ impl Tree {
         self.resolve(path)
     }
 
-    /// Creates a directory, or takes the one that is there. Its mode and owner are still to be set.
+    /// Creates a directory or reuses an existing one. The caller must then set its mode and owner.
     pub(super) fn directory(&mut self, place: &Place) -> io::Result<()> {
         match place.occupant()? {
             Occupant::Nobody | Occupant::Whiteout => place.create_directory_unless_taken(),
@@ -138,12 +140,12 @@ impl Tree {
         self.replacing(place, create).map(File::from)
     }
 
-    /// Creates a symbolic link; its target is not looked at.
+    /// Creates a symlink without inspecting its target.
     pub(super) fn symlink(&mut self, place: &Place, target: &OsStr) -> io::Result<()> {
         self.replacing(place, || symlinkat(target, &*place.parent, &place.name))
     }
 
-    /// Gives an existing file another name.
+    /// Creates a hard link to the existing file `target`.
     pub(super) fn hard_link(&mut self, place: &Place, target: &Place) -> io::Result<()> {
         self.replacing(place, || {
             linkat(&*target.parent, &target.name, &*place.parent, &place.name, AtFlags::empty())
@@ -155,7 +157,7 @@ impl Tree {
         self.replacing(place, || mknodat(&*place.parent, &place.name, kind, Mode::empty(), device))
     }
 
-    /// Hides what lower layers have at this place.
+    /// Creates a whiteout, which hides the lower layers' file at this location.
     pub(super) fn whiteout(&mut self, place: &Place) -> io::Result<()> {
         match place.occupant()? {
             Occupant::Nobody => Ok(mknodat(
@@ -165,28 +167,28 @@ impl Tree {
                 Mode::empty(),
                 makedev(0, 0),
             )?),
-            // The layer brings its own directory of that name: it stays, and hides the lower one's content.
+            // This layer has its own directory with that name. Keep it, and hide the lower layers' contents.
             Occupant::Directory => place.make_opaque(),
             Occupant::Whiteout | Occupant::Other => Ok(()),
         }
     }
 
-    /// Hides everything lower layers have in the directory that holds this place.
+    /// Marks the parent directory of `place` as opaque, hiding its contents in lower layers.
     pub(super) fn opaque_parent(&self, place: &Place) -> io::Result<()> {
         Place { parent: Rc::clone(&place.parent), name: ".".into() }.make_opaque()
     }
 
-    /// Remembers a directory's time for [`finish`](Self::finish).
+    /// Records a directory's mtime, which [`finish`](Self::finish) applies.
     pub(super) fn time_directory(&mut self, path: &Path, modified: Timespec) {
         self.directory_times.insert(path.to_owned(), modified);
     }
 
-    /// Sets the directories' times.
+    /// Applies the deferred directory mtimes.
     pub(super) fn finish(mut self) -> io::Result<()> {
         for (path, modified) in std::mem::take(&mut self.directory_times) {
             let place =
                 if path.as_os_str().is_empty() { self.place(&path) } else { self.existing_place(&path) };
-            // A later entry may have replaced the directory, or one above it, by something else.
+            // A later entry may have replaced the directory or one of its ancestors.
             match place.and_then(|place| place.set_time(modified)) {
                 Err(cause)
                     if !matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
@@ -199,7 +201,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Creates; if something is in the way, removes it first. Archives may list a path twice, and the last one counts.
+    /// Runs `create`, replacing any existing file. An archive may list a path twice, and the last entry wins.
     fn replacing<T>(&mut self, place: &Place, create: impl Fn() -> Result<T, Errno>) -> io::Result<T> {
         match create() {
             Err(Errno::EXIST) => {
@@ -211,7 +213,7 @@ impl Tree {
     }
 
     fn clear(&mut self, place: &Place) -> io::Result<()> {
-        // The cached directory may be within what goes.
+        // The cached parent may be inside the directory being removed.
         self.last_parent = None;
         match place.occupant()? {
             Occupant::Nobody => Ok(()),
@@ -223,15 +225,15 @@ impl Tree {
     }
 }
 
-/// Refuses a directory that is deeper than any path is long, where only links lead: to remove such a tree takes more stack
-/// and descriptors than there are.
+/// Rejects a directory whose real path exceeds `PATH_MAX`. Such a directory is only reachable through
+/// symlinks, and removing its tree would exhaust the stack and file descriptors.
 fn with_path(directory: OwnedFd) -> io::Result<OwnedFd> {
     fs::read_link(Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()))?;
     Ok(directory)
 }
 
 impl Place {
-    /// A path to the place for calls that take no directory descriptor.
+    /// Returns a `/proc/self/fd` path to this location, for system calls that take no directory descriptor.
     fn path(&self) -> PathBuf {
         Path::new("/proc/self/fd").join(self.parent.as_raw_fd().to_string()).join(&self.name)
     }
@@ -249,14 +251,15 @@ impl Place {
         })
     }
 
-    /// A directory in place of a whiteout hides what the whiteout hid.
+    /// Creates the directory. If it replaces a whiteout, it is marked opaque so that the lower layers stay
+    /// hidden.
     fn create_directory_unless_taken(&self) -> io::Result<()> {
         let whiteout = matches!(self.occupant()?, Occupant::Whiteout);
         if whiteout {
             unlinkat(&*self.parent, &self.name, AtFlags::empty())?;
         }
         mkdirat(&*self.parent, &self.name, Mode::from_raw_mode(IMPLIED_MODE))?;
-        // mkdir(2) obeys the process' umask.
+        // mkdir(2) applies the umask, so set the mode explicitly.
         chmodat(&*self.parent, &self.name, Mode::from_raw_mode(IMPLIED_MODE), AtFlags::empty())?;
         if whiteout { self.make_opaque() } else { Ok(()) }
     }
@@ -269,7 +272,7 @@ impl Place {
         Ok(lsetxattr(self.path(), attribute, b"y", XattrFlags::empty())?)
     }
 
-    /// Sets owner, mode and extended attributes, in the order in which they do not undo each other.
+    /// Sets owner, mode and xattrs in that order, because chown(2) clears setuid bits and file capabilities.
     pub(super) fn set_metadata(&self, metadata: &Metadata, is_symlink: bool) -> io::Result<()> {
         let (uid, gid) = (Uid::from_raw(metadata.uid), Gid::from_raw(metadata.gid));
         chownat(&*self.parent, &self.name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
@@ -279,7 +282,8 @@ impl Place {
         }
         for (name, value) in &metadata.xattrs {
             match lsetxattr(self.path(), name, value, XattrFlags::empty()) {
-                // Linux has no user attributes on links and devices. Other systems do, and their archives list them.
+                // Linux doesn't allow `user.` xattrs on symlinks and devices, but archives from other systems
+                // contain them.
                 Err(Errno::PERM) if name.as_encoded_bytes().starts_with(b"user.") => {}
                 set => set?,
             }
@@ -287,7 +291,7 @@ impl Place {
         Ok(())
     }
 
-    /// Sets the time of last modification, and of last access to the same.
+    /// Sets both the modification time and the access time to `modified`.
     pub(super) fn set_time(&self, modified: Timespec) -> io::Result<()> {
         let times = Timestamps { last_access: modified, last_modification: modified };
         Ok(utimensat(&*self.parent, &self.name, &times, AtFlags::SYMLINK_NOFOLLOW)?)

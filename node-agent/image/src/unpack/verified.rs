@@ -1,7 +1,8 @@
-//! Remembers which layer a blob was seen to contain.
+//! Caches which diff ID a layer blob has been verified to contain.
 //!
-//! Unpacked layers are shared by their diff ids, and an image can claim any diff id. So an image gets an unpacked layer only if its own
-//! blob has that content. An attribute of the blob saves reading it each time.
+//! Unpacked layers are shared by diff ID, and an image can claim any diff ID. So an image may only use an
+//! unpacked layer if its own blob has that content. An xattr on the blob records the check, which avoids
+//! rereading the blob each time.
 
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
@@ -9,7 +10,7 @@ use crate::image::Layer;
 use crate::store::ImageStore;
 
 impl ImageStore {
-    /// The uncompressed size of a layer whose blob is known to have its diff id.
+    /// Returns the layer's uncompressed size if its blob has already been verified against its diff ID.
     pub(super) fn verified_bytes(&self, layer: &Layer) -> Option<u64> {
         let mut value = [0; 8];
         getxattr(self.blob_path(&layer.blob.digest), attribute(layer), &mut value[..]).ok()?;
@@ -18,7 +19,7 @@ impl ImageStore {
 
     pub(crate) fn note_verified(&self, layer: &Layer, bytes: u64) {
         let blob = self.blob_path(&layer.blob.digest);
-        // If this fails, the blob is read again the next time.
+        // Best effort: on failure, the blob is verified again next time.
         let _ = setxattr(blob, attribute(layer), &bytes.to_le_bytes(), XattrFlags::empty());
     }
 }

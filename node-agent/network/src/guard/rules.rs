@@ -1,4 +1,4 @@
-//! The text of the packet filter. Pure.
+//! Renders the firewall's nftables ruleset. Pure.
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
@@ -11,36 +11,37 @@ use crate::flows::{MARK, MARK_MASK, Published, Transport};
 use crate::node::{ENCRYPTING, NodeSpec};
 use crate::service::places;
 
-/// How many connections a task may have with the outside. By default the kernel remembers 262,144 in all.
+/// Maximum number of external connections per task. By default, conntrack holds 262,144 entries in total.
 const CONNECTIONS_MAX: u32 = 32_768;
 
-/// How many names a task may ask for in a second, and how many connections with the resolver it may have.
+/// Per-task DNS limits: UDP queries per second, and concurrent TCP connections to the resolver.
 const QUESTIONS_MAX: u32 = 2000;
 const CALLS_MAX: u32 = 100;
 
-/// By which number clients are shared out to tasks. Any will do.
+/// Seed of the hash that maps clients to tasks for session affinity. The value is arbitrary.
 const SEED: u32 = 0xd7a9;
 
-/// Only the first fragment of a packet has a header that says more. TCP's own can be cut in two, and then no rule sees its flags.
+/// Rules for IP fragments. Only the first fragment has a transport header to match on. TCP fragments are
+/// dropped, because a split header would hide its flags from the rules.
 const FRAGMENTS: &str = "        meta l4proto tcp ip frag-off & 0x3fff != 0 drop
         ip frag-off & 0x1fff != 0 accept
 ";
 
-/// What the rules need to know of the node.
+/// The node settings on which the ruleset depends.
 pub(super) struct Node<'a> {
     pub(super) spec: &'a NodeSpec,
-    /// Whether it forwards packets for others, too.
+    /// Whether the node also forwards traffic that isn't Dray's.
     pub(super) is_router: bool,
 }
 
-/// All rules, for `nft -f`.
+/// Renders the complete ruleset for `nft -f`.
 pub(super) fn text(node: &Node<'_>, rules: &Rules) -> String {
     let emptied =
         ["bridge", "ip"].map(|family| format!("table {family} dray {{ }}\ndelete table {family} dray\n"));
     emptied.concat() + &bridge(node, rules) + &filter(node, rules) + &translation(node, rules)
 }
 
-/// What is sent from port to port of the bridge.
+/// Renders the `bridge` table, which filters frames between bridge ports.
 fn bridge(node: &Node<'_>, rules: &Rules) -> String {
     let own = Mac::of(node.spec.overlay.addr());
     let owner = |(instance, address): (&String, &Ipv4Addr)| {
@@ -64,7 +65,7 @@ fn bridge(node: &Node<'_>, rules: &Rules) -> String {
         r#"
 table bridge dray {{
 {owners}{senders}{closed}{closed_links}{admitted}
-    # An instance sends only as itself: by its own MAC, from its own address, and nothing but IPv4.
+    # Anti-spoofing: an instance may only send IPv4 and ARP, from its own MAC and IP address.
     chain sent {{
         type filter hook prerouting priority -300; policy accept;
         iifname != "{HOST_END_PREFIX}*" accept
@@ -73,8 +74,8 @@ table bridge dray {{
         drop
     }}
 
-    # Only some may connect to closed tasks. What closed tasks asked for themselves is answered to high ports. Other packets go
-    # up to the node, which refuses them: not every kernel can do that here.
+    # Ingress policy: only admitted clients may connect to closed tasks. Replies to their own UDP requests arrive on high ports.
+    # Denied packets are passed up to the node, which rejects them: not every kernel can reject in a bridge table.
     chain arriving {{
         type filter hook prerouting priority -200; policy accept;
         ip daddr != @closed accept
@@ -84,13 +85,13 @@ table bridge dray {{
         meta l4proto != {{ tcp, udp, icmp }} drop
     }}
 
-    # What is sent to everybody would get past the addresses above.
+    # Broadcast and multicast would bypass the address checks above.
     chain flooded {{
         type filter hook forward priority 0; policy accept;
         oifname @closed_links ether type ip meta pkttype {{ broadcast, multicast }} drop
     }}
 
-    # After a move, the node sends what it has kept of an instance: that is held to the same.
+    # After a migration the node sends an instance's buffered frames. The same checks apply to them.
     chain released {{
         type filter hook output priority 0; policy accept;
         ether saddr {own} accept
@@ -105,7 +106,7 @@ table bridge dray {{
     )
 }
 
-/// What the node itself receives and forwards.
+/// Renders the filter chains for packets that the node receives, sends and forwards.
 fn filter(node: &Node<'_>, rules: &Rules) -> String {
     let nodes = set("nodes", "ipv4_addr", rules.nodes.keys());
     let gateways = set("gateways", "ipv4_addr", rules.nodes.values());
@@ -122,7 +123,7 @@ table ip dray {{
     set callers {{ type ipv4_addr; size 65535; flags dynamic; }}
     set askers {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 10s; }}
 
-    # No connection of a task's can have an influence on where tunnelled frames go. Questions for names don't fill the kernel's table.
+    # Don't track VXLAN, so that no task connection can affect its routing, nor DNS, so that it can't fill the conntrack table.
     chain untracked_in {{
         type filter hook prerouting priority raw; policy accept;
         iifname != "{BRIDGE}" udp dport {port} notrack
@@ -135,8 +136,8 @@ table ip dray {{
         ip saddr {resolver} udp sport 53 notrack
     }}
 {received}{forwarded}
-    # The kernel would tell tasks of a shorter way to connections that are led back, and they would use it for others, too. And a
-    # question for a name isn't refused while the agent starts anew: whoever asked asks again.
+    # Drop ICMP redirects for connections routed via another node: tasks would apply them to other connections too.
+    # Don't reject DNS queries while the agent restarts, so that clients retry.
     chain said {{
         type filter hook output priority filter; policy accept;
         oifname "{BRIDGE}" icmp type redirect drop
@@ -164,7 +165,7 @@ fn received(node: &Node<'_>, rules: &Rules) -> String {
     };
     format!(
         r#"
-    # Tasks get nothing from their node but names. Tunnelled frames come from nodes only.
+    # Tasks may use only the DNS resolver of their node. VXLAN packets are accepted only from nodes.
     chain received {{
         type filter hook input priority filter; policy accept;
         iifname "{BRIDGE}" udp dport {port} drop
@@ -176,7 +177,7 @@ fn received(node: &Node<'_>, rules: &Rules) -> String {
         icmp type echo-request accept
         ip saddr @gateways accept
         {own}
-        # One task can't keep the resolver from answering others.
+        # Rate-limit DNS per task, so that one task can't starve the others.
         ip daddr {resolver} udp dport 53 update @askers {{ ip saddr limit rate over {QUESTIONS_MAX}/second burst {QUESTIONS_MAX} packets }} drop
         ip daddr {resolver} tcp dport 53 ct state new add @callers {{ ip saddr ct count over {CALLS_MAX} }} drop
         ip daddr {resolver} udp dport 53 accept
@@ -197,20 +198,20 @@ fn forwarded(node: &Node<'_>, rules: &Rules) -> String {
     chain forwarded {{
         type filter hook forward priority filter; policy accept;
         iifname != "{BRIDGE}" oifname != "{BRIDGE}" {others}
-        # Other nodes would take them for tunnelled frames.
+        # Other nodes would mistake these packets for VXLAN traffic.
         iifname "{BRIDGE}" udp dport {port} drop
-        # From outside come answers, and what was published.
+        # From outside, accept only replies and traffic to published ports.
         iifname != "{BRIDGE}" ct state established,related accept
         iifname != "{BRIDGE}" ct status dnat accept
         iifname != "{BRIDGE}" drop
-        # Nobody who is ready has this service address.
+        # The service IP has no ready backend.
         ip daddr {services} meta l4proto tcp reject with tcp reset
         ip daddr {services} reject
         oifname "{BRIDGE}" ip daddr @closed ct status ! dnat meta l4proto tcp reject with tcp reset
         oifname "{BRIDGE}" ip daddr @closed ct status ! dnat reject
         oifname "{BRIDGE}" accept
         ct state established accept
-        # One task can't fill the kernel's table of connections.
+        # Limit connections per task, so that one task can't fill the conntrack table.
         ct state new add @counted {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
         ip saddr @sealed meta l4proto tcp reject with tcp reset
         ip saddr @sealed reject
@@ -221,7 +222,7 @@ fn forwarded(node: &Node<'_>, rules: &Rules) -> String {
     )
 }
 
-/// Which packets get other addresses, or take another way.
+/// Renders the chains for NAT and for marking packets that are routed through another node.
 fn translation(node: &Node<'_>, rules: &Rules) -> String {
     let (range, resolver) = (node.spec.overlay.trunc(), node.spec.resolver);
     let here = set("here", "ipv4_addr", &rules.here);
@@ -230,7 +231,7 @@ fn translation(node: &Node<'_>, rules: &Rules) -> String {
         r#"
 table ip dray {{
 {here}
-    # Connections that began on another node go on through that node.
+    # Connections that were opened on another node are routed via that node.
     chain led_back {{
         type filter hook prerouting priority mangle; policy accept;
         iifname "{BRIDGE}" ct mark & {MARK_MASK:#x} == {MARK:#x} meta mark set ct mark
@@ -249,7 +250,7 @@ table ip dray {{
     chain ports {{
 {leads}    }}
 
-    # A task sees the address of a client outside if the answer comes back through this node by itself.
+    # A task sees an external client's real address only if replies return through this node anyway.
     chain leaving {{
         type nat hook postrouting priority srcnat; policy accept;
         oifname "{BRIDGE}" ct status dnat ip saddr {range} masquerade
@@ -262,7 +263,7 @@ table ip dray {{
     )
 }
 
-/// A named set.
+/// Renders a named nftables set.
 fn set(name: &str, kind: &str, elements: impl IntoIterator<Item = impl Display>) -> String {
     let mut list = String::new();
     for element in elements {
@@ -273,18 +274,18 @@ fn set(name: &str, kind: &str, elements: impl IntoIterator<Item = impl Display>)
     format!("    set {name} {{ type {kind};{elements} }}\n")
 }
 
-/// The rule that leads a port to a task.
+/// Renders the DNAT rule that forwards a published port to its tasks.
 fn lead((transport, port): (Transport, u16), published: &Published) -> String {
     let (transport, inner) = (name(transport), published.port);
     let choice = match published.to.tasks.as_slice() {
-        // The node itself refuses the connection.
+        // Without a DNAT rule, the node itself refuses the connection.
         [] => return String::new(),
         [only] => format!("{only}:{inner}"),
         _ => {
             let places = places(&published.to);
             let count = places.len();
             let by = if published.to.sticky {
-                // The same on all nodes, and after each change.
+                // The fixed seed gives the same mapping on all nodes and after every reload.
                 format!("jhash ip saddr mod {count} seed {SEED:#x}")
             } else {
                 format!("numgen random mod {count}")

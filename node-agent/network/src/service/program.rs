@@ -1,14 +1,14 @@
-//! The BPF programs that choose a task when a socket is to talk to a service address.
+//! The BPF programs that choose a backend task when a socket connects or sends to a service IP.
 //!
 //! ```text
 //!   127.0.0.11:53, Docker's resolver?                address = the node's resolver
-//!   address outside of the range, or of no service?  leave it as it is
-//!   count, generation, sticky = services[address];   nobody ready?  leave it: the packet filter refuses it
-//!   place = (sticky ? whose container this is : chance) % count
-//!   address = places[address, generation, place]
+//!   address outside the range, or not a service?     leave it unchanged
+//!   count, generation, sticky = services[address];   no backends?  leave it: the firewall rejects it
+//!   index = (sticky ? hash of the client's uid range : random) % count
+//!   address = backends[address, generation, index]
 //! ```
 //!
-//! Programs of version 6 handle sockets that use IPv4 by way of IPv6 addresses (`::ffff:10.89.0.5`), as Java's do.
+//! The IPv6 programs handle sockets that use IPv4-mapped addresses (`::ffff:10.89.0.5`), as Java's do.
 
 use std::net::Ipv4Addr;
 
@@ -17,31 +17,30 @@ use ipnet::Ipv4Net;
 use super::number;
 use dray_linux::bpf::Map;
 
-/// Where Docker's resolver answers. Many configurations name this address.
+/// Address of Docker's embedded DNS resolver, which many configuration files hard-code.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_PORT: u16 = 53;
 
-/// A socket call that a program is run for.
+/// A socket call to which a BPF program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hook {
-    /// connect(2).
+    /// connect(2) on an IPv4 socket.
     Connect4,
-    /// connect(2) of an IPv6 socket.
+    /// connect(2) on an IPv6 socket.
     Connect6,
-    /// sendto(2) of a socket that isn't connected, whatever its version: an address within `::ffff:0:0/96` comes here, too.
+    /// sendto(2) on an unconnected socket. Also runs for IPv6 sockets that send to `::ffff:0:0/96`.
     Send4,
-    /// recvfrom(2).
+    /// recvfrom(2) on an IPv4 socket.
     Receive4,
-    /// recvfrom(2) of an IPv6 socket.
+    /// recvfrom(2) on an IPv6 socket.
     Receive6,
 }
 
-/// All of them.
 pub(super) const HOOKS: [Hook; 5] =
     [Hook::Connect4, Hook::Connect6, Hook::Send4, Hook::Receive4, Hook::Receive6];
 
 impl Hook {
-    /// The kernel's number of it (`enum bpf_attach_type`).
+    /// The hook's value in the kernel's `enum bpf_attach_type`.
     pub(super) fn number(self) -> u32 {
         match self {
             Hook::Connect4 => 10,
@@ -57,8 +56,8 @@ impl Hook {
     }
 }
 
-// Instructions, as `struct bpf_insn` has them (Documentation/bpf/standardization/instruction-set.rst). Those with 32 are about the
-// lower halves of registers.
+// Opcodes of `struct bpf_insn` (Documentation/bpf/standardization/instruction-set.rst). Those ending in 32
+// operate on the lower halves of registers.
 const LOAD: u8 = 0x61;
 const STORE: u8 = 0x63;
 const STORE_64: u8 = 0x7b;
@@ -83,27 +82,27 @@ const RANDOM: i32 = 7;
 const USER_AND_GROUP: i32 = 15;
 const SOCKET_COOKIE: i32 = 46;
 
-/// Where `struct bpf_sock_addr` has the address and the port.
+/// Offsets of the address and port fields in `struct bpf_sock_addr`.
 const ADDRESS_4: i16 = 4;
 const ADDRESS_6: [i16; 4] = [8, 12, 16, 20];
 const PORT: i16 = 24;
 
-/// The register that points at the end of the stack.
+/// The frame pointer register, which points at the top of the stack.
 const STACK: u8 = 10;
 
-/// Where the stack has the key of a service; that of a place; and that of what a socket has asked.
+/// Stack offsets of the keys for the service, backend and reverse NAT maps.
 const SERVICE_KEY: i16 = -4;
 const PLACE_KEY: i16 = -16;
 const ASKED_KEY: i16 = -32;
 
-/// Makes the programs.
+/// Generates the BPF program for each hook.
 pub(super) struct Chooser<'a> {
     range: Ipv4Net,
     resolver: Ipv4Addr,
     maps: [&'a Map; 3],
 }
 
-/// A program while it is written. A jump to the end is completed when the end is known.
+/// A BPF program under construction. Jumps to the exit are patched once its position is known.
 #[derive(Default)]
 struct Draft {
     code: Vec<u64>,
@@ -115,13 +114,13 @@ impl Draft {
         self.code.push(step(code, to, from, offset, value));
     }
 
-    /// Jumps to the end on a condition.
+    /// Emits a conditional jump to the program's exit.
     fn end_if(&mut self, code: u8, register: u8, value: i32) {
         self.to_end.push(self.code.len());
         self.add(code, register, 0, 0, value);
     }
 
-    /// Puts a map into register 1 and a place on the stack into register 2.
+    /// Emits code that loads a map into register 1 and the address of a stack slot into register 2.
     fn key(&mut self, map: &Map, place: i16) {
         let fd = i32::try_from(map.number()).unwrap_or(-1);
         self.add(LOAD_MAP, 1, 1, 0, fd);
@@ -130,7 +129,7 @@ impl Draft {
         self.add(ADD, 2, 0, 0, place.into());
     }
 
-    /// Makes the jump at this position lead to the next instruction that is added.
+    /// Patches the jump at index `at` to target the next instruction emitted.
     fn land(&mut self, at: usize) {
         let distance = i16::try_from(self.code.len() - at - 1).unwrap_or(0);
         self.code[at] |= u64::from(distance.cast_unsigned()) << 16;
@@ -138,7 +137,7 @@ impl Draft {
 
     fn finish(mut self) -> Vec<u64> {
         std::mem::take(&mut self.to_end).into_iter().for_each(|at| self.land(at));
-        // Go on with the call.
+        // Return 1 to let the system call proceed.
         self.add(SET, 0, 0, 0, 1);
         self.add(EXIT, 0, 0, 0, 0);
         self.code
@@ -150,7 +149,8 @@ impl<'a> Chooser<'a> {
         Chooser { range, resolver, maps }
     }
 
-    /// Register 6 points at the call's address throughout, register 7 has the address.
+    /// Generates the program for a hook. Throughout, register 6 points at the `bpf_sock_addr` context and
+    /// register 7 holds the IPv4 address.
     pub(super) fn program(&self, hook: Hook) -> Vec<u64> {
         let mut draft = Draft::default();
         draft.add(MOVE, 6, 1, 0, 0);
@@ -172,8 +172,8 @@ impl<'a> Chooser<'a> {
         draft.finish()
     }
 
-    /// Replaces the address of Docker's resolver by that of the node's. Some DNS clients check the sender of an answer even on a
-    /// connected socket, so the address is put back for those, too.
+    /// Emits code that replaces Docker's resolver address with the node's. Some DNS clients check the source
+    /// of a response even on a connected socket, so the reverse translation is recorded for those too.
     fn redirect_dns(&self, draft: &mut Draft, address: i16) {
         let other_address = draft.code.len();
         draft.add(UNLESS_EQUAL_32, 7, 0, 0, number(DOCKER_RESOLVER).cast_signed());
@@ -187,7 +187,7 @@ impl<'a> Chooser<'a> {
         draft.land(other_address);
     }
 
-    /// Replaces a service's address by that of one of its tasks.
+    /// Emits code that replaces a service IP with the address of one of its tasks.
     fn choose(&self, draft: &mut Draft, hook: Hook, address: i16) {
         let [services, places, _] = self.maps;
         draft.add(MOVE, 1, 7, 0, 0);
@@ -203,7 +203,8 @@ impl<'a> Chooser<'a> {
         draft.add(STORE, STACK, 7, PLACE_KEY, 0);
         draft.add(STORE, STACK, 1, PLACE_KEY + 4, 0);
         draft.add(LOAD, 1, 0, 8, 0);
-        // The first user id of a container follows from its task's address. So a client is the same one wherever it runs.
+        // A container's first uid is derived from its task's address, so it identifies the client on any
+        // node.
         draft.add(IF_EQUAL, 1, 0, 4, 0);
         draft.add(CALL, 0, 0, 0, USER_AND_GROUP);
         draft.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
@@ -216,7 +217,7 @@ impl<'a> Chooser<'a> {
         } else {
             draft.add(CALL, 0, 0, 0, RANDOM);
         }
-        // The upper half of the product is the better mixed one.
+        // The upper bits of the product are better mixed.
         draft.add(MOVE, 1, 0, 0, 0);
         draft.add(SHIFT_RIGHT_32, 1, 0, 0, 7);
         draft.add(REMAINDER_32, 1, 8, 0, 0);
@@ -231,7 +232,8 @@ impl<'a> Chooser<'a> {
         }
     }
 
-    /// Notes that the socket means the address at [`SERVICE_KEY`] when it talks to the one in register 8.
+    /// Emits code that records a reverse translation for this socket, from the address in register 8 to the
+    /// one at [`SERVICE_KEY`].
     fn remember_asked(&self, draft: &mut Draft) {
         self.asked_key(draft);
         draft.key(self.maps[2], ASKED_KEY);
@@ -241,7 +243,7 @@ impl<'a> Chooser<'a> {
         draft.add(CALL, 0, 0, 0, MAP_UPDATE);
     }
 
-    /// Says that an answer comes from the service that was asked.
+    /// Emits code that rewrites the source of a reply to the address that the socket originally sent to.
     fn put_back(&self, draft: &mut Draft, address: i16) {
         draft.add(MOVE, 8, 7, 0, 0);
         self.asked_key(draft);
@@ -252,7 +254,8 @@ impl<'a> Chooser<'a> {
         draft.add(STORE, 6, 1, address, 0);
     }
 
-    /// Puts the socket, the task's address (register 8) and the port on the stack.
+    /// Emits code that builds the reverse NAT key on the stack: socket cookie, task address (register 8) and
+    /// port.
     fn asked_key(&self, draft: &mut Draft) {
         draft.add(MOVE, 1, 6, 0, 0);
         draft.add(CALL, 0, 0, 0, SOCKET_COOKIE);
@@ -263,7 +266,7 @@ impl<'a> Chooser<'a> {
     }
 }
 
-/// `struct bpf_insn` on a little-endian machine.
+/// Encodes a `struct bpf_insn` for a little-endian machine.
 fn step(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
     u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])

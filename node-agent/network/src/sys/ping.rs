@@ -2,7 +2,7 @@
 
 #![expect(
     unsafe_code,
-    reason = "the setting takes ids of the writer's user namespace, which only a process of its own can join"
+    reason = "the sysctl takes ids in the writer's user namespace, which only a separate process can join"
 )]
 
 use std::io;
@@ -14,24 +14,24 @@ use nix::unistd::{ForkResult, fork, write};
 
 use rustix::fs::{Mode, OFlags, open};
 
-/// The groups whose members may open sockets for pings (icmp(7)).
+/// The sysctl that lists the groups allowed to open ICMP echo sockets (icmp(7)).
 const SETTING: &std::ffi::CStr = c"/proc/sys/net/ipv4/ping_group_range";
 
-/// All groups that a container has.
+/// The range of all group ids in a container.
 const EVERY_GROUP: &[u8] = b"0 65535";
 
-/// Lets every user of the container with this process send pings. Blocks for a moment.
+/// Allows all users in the container of the process `pidfd` to send pings. Blocks briefly.
 ///
 /// # Errors
-/// When the process is gone, or the kernel refuses.
+/// Fails if the process has exited or the kernel rejects the write.
 pub fn let_ping(pidfd: impl AsFd) -> io::Result<()> {
-    // SAFETY: until it ends, the child only makes system calls. It neither allocates nor locks.
+    // SAFETY: the child only makes system calls until it exits. It neither allocates nor takes locks.
     match unsafe { fork()? } {
         ForkResult::Child => {
             let done = setns(&pidfd, CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).is_ok()
                 && open(SETTING, OFlags::WRONLY, Mode::empty())
                     .is_ok_and(|file| write(file, EVERY_GROUP).is_ok());
-            // SAFETY: _exit(2) runs nothing of this program.
+            // SAFETY: _exit(2) runs no destructors or exit handlers.
             unsafe { libc::_exit(i32::from(!done)) }
         }
         ForkResult::Parent { child } => match waitpid(child, None)? {

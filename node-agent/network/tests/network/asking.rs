@@ -1,4 +1,4 @@
-//! Addresses of which a node wasn't told where they are.
+//! Tests for endpoint misses: traffic to addresses whose node is not known yet.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
@@ -16,11 +16,12 @@ use crate::lab::{Lab, hear, tell, underlay};
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
 
-/// After this time ARP asks again, and TCP sends again after a fifth of it.
+/// Retransmission delays of ARP and TCP.
 const ARP_REPEATS: Duration = Duration::from_secs(1);
 const TCP_REPEATS: Duration = Duration::from_millis(200);
 
-/// Does what the agent does for its node: finds what is asked for, in a table, and says what it was.
+/// Stands in for the agent: resolves endpoint misses from a fixed table, and reports each miss on the
+/// returned channel.
 fn serve(node: &Arc<NodeNetwork>, places: BTreeMap<Ipv4Addr, Ipv4Addr>) -> mpsc::UnboundedReceiver<Question> {
     let (node, asked, (heard, questions)) = (node.clone(), node.asked().unwrap(), mpsc::unbounded_channel());
     tokio::spawn(async move {
@@ -46,7 +47,7 @@ async fn an_unknown_address_is_reached_as_soon_as_it_is_found() {
     let mut near = client.connect(address).unwrap();
     let took = began.elapsed();
     tell(&mut near, &mut listener.accept().unwrap().0, b"hello");
-    eprintln!("connected for the first time in {took:?}");
+    eprintln!("first connection took {took:?}");
     assert!(took < ARP_REPEATS, "{took:?}");
 }
 
@@ -76,7 +77,7 @@ async fn a_packet_to_an_address_that_was_forgotten_is_not_lost() {
 async fn what_came_through_the_tunnel_is_not_looked_for() {
     let lab = Lab::new(2).await;
     let client = lab.container(1, "c-0@1", CLIENT).await;
-    // Node 0 hasn't got the server any more, and node 1 doesn't know it.
+    // The server has left node 0, but node 1 still forwards to it.
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
     let mut questions = serve(&lab.nodes[0], BTreeMap::new());
     let unanswered = client.connect((SERVER, 9).into()).unwrap_err();
@@ -85,7 +86,7 @@ async fn what_came_through_the_tunnel_is_not_looked_for() {
     assert!(heard.is_err(), "{heard:?}");
 }
 
-/// Agents of version 0.1 have ARP requests sent to all nodes, and wait for the task's own answer.
+/// Agents of version 0.1 flood ARP requests to all nodes and wait for the task's own reply.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_an_earlier_agent_reaches_this_one() {
     let lab = Lab::new(2).await;
@@ -105,7 +106,7 @@ async fn a_node_with_an_earlier_agent_reaches_this_one() {
     let mut near = client.connect(address).unwrap();
     tell(&mut near, &mut listener.accept().unwrap().0, b"hello");
 
-    // A new agent there needs no list of everybody.
+    // An upgraded agent removes the flood list.
     let namespace = lab.nodes[1].namespace().try_clone().unwrap();
     let upgraded = NodeNetwork::ensure_in(namespace, *lab.nodes[1].spec()).await.unwrap();
     assert_eq!(upgraded.directed().await, lab.elsewhere(&upgraded, &[(SERVER, 0)]));

@@ -1,4 +1,4 @@
-//! How long each step of a migration's network part takes. The freeze waits for most of them.
+//! Measures each network step of a migration. Most of them add to the freeze time.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -9,7 +9,8 @@ use crate::lab::{Lab, underlay};
 const TASK: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
 const ROUNDS: usize = 21;
 
-/// Far above what is measured (under a millisecond each), far below what a client would notice.
+/// Maximum median duration of a step: far above the measured times (under a millisecond), far below what a
+/// client would notice.
 const LIMIT: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
@@ -38,14 +39,14 @@ async fn every_step_of_the_freeze_is_short() {
     let container = lab.shielded(0, "s-0@1", TASK).await;
     let mut figures = Figures::default();
     for _ in 0..ROUNDS {
-        figures.time("lower shield", node.lower_shield("s-0@1", TASK)).await.unwrap();
-        let hold = figures.time("prepare hold", async { node.prepare_incoming(TASK) }).await.unwrap();
-        figures.time("begin hold", node.begin_incoming(&hold)).await.unwrap();
-        figures.time("raise shield", node.raise_shield("s-0@1")).await.unwrap();
-        figures.time("release hold", node.release_to_tunnel(hold)).await.unwrap();
+        figures.time("unblock ingress", node.lower_shield("s-0@1", TASK)).await.unwrap();
+        let hold = figures.time("prepare buffer", async { node.prepare_incoming(TASK) }).await.unwrap();
+        figures.time("start buffering", node.begin_incoming(&hold)).await.unwrap();
+        figures.time("block ingress", node.raise_shield("s-0@1")).await.unwrap();
+        figures.time("release buffer", node.release_to_tunnel(hold)).await.unwrap();
         figures.time("announce", async { node.announce(TASK) }).await.unwrap();
         for target in [0, 1] {
-            figures.time("follow", third.direct(TASK, underlay(target))).await.unwrap();
+            figures.time("update endpoint", third.direct(TASK, underlay(target))).await.unwrap();
         }
     }
     for (step, median) in figures.medians() {

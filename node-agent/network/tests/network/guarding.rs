@@ -1,4 +1,4 @@
-//! What an instance can send, and to whom.
+//! Firewall tests: which packets an instance may send, and to whom.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -15,10 +15,10 @@ const FRIEND: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
 const ATTACKER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 3);
 const MOVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 4);
 
-/// A type of frames for experiments (IEEE 802), by which they are known again.
+/// The IEEE 802 local experimental EtherType, used to recognize test frames.
 const EXPERIMENT: [u8; 2] = [0x88, 0xb5];
 
-/// A frame from an invented sender to the victim.
+/// Builds a frame to the victim with a forged source MAC.
 fn injected() -> Vec<u8> {
     [&Mac::of(VICTIM).0[..], &[2, 0, 0, 0, 0, 9], &EXPERIMENT, &[7; 46]].concat()
 }
@@ -32,7 +32,8 @@ fn connects(from: &Container, to: impl Into<SocketAddr>) -> Result<(), ErrorKind
     from.namespace.run(connect).unwrap().map_err(|error| error.kind())
 }
 
-/// Two nodes: the victim and the attacker are on the first, a friend of the victim on the second.
+/// Sets up two nodes: the victim and the attacker run on the first, and a legitimate peer of the victim on
+/// the second.
 async fn scene() -> (Lab, [Container; 3]) {
     let lab = Lab::new(2).await;
     let victim = lab.container(0, "v-0@1", VICTIM).await;
@@ -46,7 +47,8 @@ async fn scene() -> (Lab, [Container; 3]) {
 async fn frames_get_into_the_tunnel_from_nodes_only() {
     let (lab, [victim, attacker, friend]) = scene().await;
     let port = spec(0).port;
-    // From a task to each address of its own node, from a task to another node's overlay address, and from a machine that is no node.
+    // Inject from a task to each address of its own node, from a task to another node's overlay address, and
+    // from an external host.
     let ways = [
         (&attacker.namespace, spec(0).overlay.addr()),
         (&attacker.namespace, spec(0).resolver),
@@ -61,13 +63,13 @@ async fn frames_get_into_the_tunnel_from_nodes_only() {
                 .unwrap();
         })
     };
-    assert!(ways.into_iter().all(injects), "without rules all of them arrive, or this test shows nothing");
+    assert!(ways.into_iter().all(injects), "control: all frames must arrive without the firewall");
     for opens_nodes in [false, true] {
         lab.nodes[0].guard(&Rules { opens_nodes, ..rules(&lab, &[&victim, &attacker]) }).unwrap();
         lab.nodes[1].guard(&Rules { opens_nodes, ..rules(&lab, &[&friend]) }).unwrap();
         assert!(!ways.into_iter().any(injects));
     }
-    // What nodes send still arrives.
+    // Legitimate traffic between nodes still arrives.
     let (listener, address) = victim.listen();
     tell(&mut friend.connect(address).unwrap(), &mut listener.accept().unwrap().0, b"hello");
 }
@@ -84,20 +86,20 @@ async fn an_instance_sends_only_as_itself() {
     let ip = |from: Ipv4Addr| {
         [&[0x45, 0, 0, 20, 0, 0, 0, 0, 64, 253, 0, 0][..], &from.octets(), &VICTIM.octets()].concat()
     };
-    // To all nodes on the link, without content.
+    // An empty IPv6 packet to the all-nodes multicast address.
     let v6 =
         [&[0x60, 0, 0, 0, 0, 0, 59, 255, 0xfe, 0x80][..], &[0; 13], &[9, 0xff, 2], &[0; 13], &[1]].concat();
     let forged = [
-        ("the MAC of another", frame(other, [8, 0], &ip(ATTACKER))),
-        ("the address of another", frame(own, [8, 0], &ip(FRIEND))),
-        ("an ARP answer for another", frame(own, [8, 6], &arp(own, FRIEND))),
-        ("an ARP answer with another MAC", frame(own, [8, 6], &arp(other, ATTACKER))),
+        ("spoofed source MAC", frame(other, [8, 0], &ip(ATTACKER))),
+        ("spoofed source IP", frame(own, [8, 0], &ip(FRIEND))),
+        ("ARP reply with a spoofed IP", frame(own, [8, 6], &arp(own, FRIEND))),
+        ("ARP reply with a spoofed MAC", frame(own, [8, 6], &arp(other, ATTACKER))),
         ("IPv6, such as router advertisements", frame(own, [0x86, 0xdd], &v6)),
         ("any other protocol", frame(own, EXPERIMENT, &[7; 46])),
     ];
     let gets = |frame: &[u8]| arrives(&victim.namespace, frame, || send_frame(&attacker.namespace, frame));
     for (what, frame) in &forged {
-        assert!(gets(frame), "{what}: without rules it arrives, or this test shows nothing");
+        assert!(gets(frame), "{what}: control: the frame must arrive without the firewall");
     }
     lab.nodes[0].guard(&rules(&lab, &[&victim, &attacker])).unwrap();
     for (what, frame) in &forged {
@@ -132,9 +134,9 @@ async fn a_task_gets_nothing_from_nodes_but_names() {
     }
     lab.nodes[0].guard(&Rules { opens_nodes: true, ..rules(&lab, &[&victim, &attacker]) }).unwrap();
     for node in [0, 1] {
-        assert_eq!(connects(&attacker, (underlay(node), 7100)), Ok(()), "node {node} is open");
+        assert_eq!(connects(&attacker, (underlay(node), 7100)), Ok(()), "node {node} should be reachable");
     }
-    // The node itself reaches its tasks.
+    // The node itself can still reach its tasks.
     let (listener, address) = victim.listen();
     let mut near = lab.nodes[0].namespace().run(move || TcpStream::connect(address).unwrap()).unwrap();
     tell(&mut near, &mut listener.accept().unwrap().0, b"hello");
@@ -148,7 +150,7 @@ async fn only_those_who_are_admitted_connect_to_a_closed_task() {
     let (listener, address) = victim.listen();
     tell(&mut friend.connect(address).unwrap(), &mut listener.accept().unwrap().0, b"hello");
     assert_eq!(connects(&attacker, address), Err(ErrorKind::ConnectionRefused));
-    // It may connect to others.
+    // The restricted task can still connect to others.
     let (listener, address) = attacker.listen();
     tell(&mut victim.connect(address).unwrap(), &mut listener.accept().unwrap().0, b"hello");
 }
@@ -162,7 +164,7 @@ async fn what_is_sent_to_everybody_does_not_reach_a_closed_task() {
             .concat();
     let gets = || arrives(&victim.namespace, &frame, || send_frame(&attacker.namespace, &frame));
     lab.nodes[0].guard(&rules(&lab, &[&victim, &attacker])).unwrap();
-    assert!(gets(), "an open task gets it, or this test shows nothing");
+    assert!(gets(), "control: the broadcast must reach an unrestricted task");
     let closed = [(VICTIM, [FRIEND].into())].into();
     lab.nodes[0].guard(&Rules { closed, ..rules(&lab, &[&victim, &attacker]) }).unwrap();
     assert!(!gets());
@@ -173,7 +175,7 @@ async fn packets_in_pieces_are_filtered_as_whole_ones() {
     let (lab, [victim, attacker, _friend]) = scene().await;
     let closed = [(VICTIM, [FRIEND].into())].into();
     let closed = Rules { closed, ..rules(&lab, &[&victim, &attacker]) };
-    // Enough of TCP's header for its ports, and then its flags.
+    // The first fragment holds the TCP ports, the second the flags.
     let piece = |place: [u8; 2], rest: &[u8]| {
         let header =
             [&[0x45, 0, 0, 20 + u8::try_from(rest.len()).unwrap(), 0, 1][..], &place, &[64, 6, 0, 0]];
@@ -186,10 +188,10 @@ async fn packets_in_pieces_are_filtered_as_whole_ones() {
     ];
     let gets = |frame: &[u8]| arrives(&victim.namespace, frame, || send_frame(&attacker.namespace, frame));
     lab.nodes[0].guard(&rules(&lab, &[&victim, &attacker])).unwrap();
-    assert!(pieces.iter().all(|piece| gets(piece)), "an open task gets them, or this test shows nothing");
+    assert!(pieces.iter().all(|piece| gets(piece)), "control: the fragments must reach an unrestricted task");
     lab.nodes[0].guard(&closed).unwrap();
     assert!(!pieces.iter().any(|piece| gets(piece)));
-    // Answers to a closed task may be large, whatever is in them.
+    // Fragmented UDP replies still reach a restricted task, whatever their payload.
     let bind = |address| move || UdpSocket::bind((address, 40_000)).unwrap();
     let [hears, says] = [&victim, &attacker].map(|one| one.namespace.run(bind(one.address)).unwrap());
     hears.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -239,7 +241,7 @@ async fn names_are_told_to_tasks_only() {
     };
     let way = format!("route add {names}/32 via {}", underlay(0)).replace(":53", "");
     let routed = lab.outside.run(|| Command::new("ip").args(way.split(' ')).status().unwrap()).unwrap();
-    assert!(routed.success() && connects(), "without rules everybody gets there, or this test shows nothing");
+    assert!(routed.success() && connects(), "control: the resolver must be reachable without the firewall");
     lab.nodes[0].guard(&rules(&lab, &[&victim, &attacker])).unwrap();
     assert!(!connects());
 }
@@ -268,5 +270,5 @@ async fn rules_of_others_stay() {
     assert_eq!(nft("list tables").lines().count(), 3);
     assert!(lab.nodes[0].is_guarded().unwrap());
     nft("flush ruleset");
-    assert!(!lab.nodes[0].is_guarded().unwrap(), "what somebody deletes is noticed");
+    assert!(!lab.nodes[0].is_guarded().unwrap(), "a flushed ruleset must be detected");
 }

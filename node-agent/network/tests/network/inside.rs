@@ -1,4 +1,4 @@
-//! What changes for containers that run.
+//! Tests for aborting connections and changing the MTU in running containers.
 
 use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -28,7 +28,7 @@ async fn connections_with_a_task_that_is_gone_end_at_once() {
         task.namespace.sever(transport, &[GONE].into()).unwrap();
     }
     assert_eq!(waits.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
-    assert!(asks.send(b"who?").is_err(), "it knows nobody any more");
+    assert!(asks.send(b"who?").is_err(), "the UDP socket should be disconnected");
     tell(&mut works, &mut answers, b"others stay");
 }
 

@@ -1,5 +1,5 @@
-//! Nodes and containers made of network namespaces, joined by a wire that is one too. All of them are
-//! anonymous: whatever becomes of a test, they vanish with its process.
+//! A test cluster whose nodes, containers and switch are network namespaces. All are anonymous, so they
+//! disappear with the test process however it exits.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -10,18 +10,18 @@ use std::time::Duration;
 use container_network::{NetNs, NodeNetwork, NodeSpec, Rules, VethSpec, Wire};
 use ipnet::Ipv4Net;
 
-/// Where the machine is that is no node.
+/// Address of the external host, which is not a node.
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 
-/// The wire and what is on it.
+/// A virtual switch with the nodes and the external host attached to it.
 pub(crate) struct Lab {
     pub(crate) nodes: Vec<Arc<NodeNetwork>>,
-    /// A machine that is no node, at [`OUTSIDE`].
+    /// The external host at [`OUTSIDE`].
     pub(crate) outside: NetNs,
     _wire: NetNs,
 }
 
-/// A container's namespace and what it is called.
+/// A container's network namespace, instance id and address.
 pub(crate) struct Container {
     pub(crate) namespace: NetNs,
     pub(crate) instance: String,
@@ -29,7 +29,7 @@ pub(crate) struct Container {
 }
 
 impl Lab {
-    /// `count` nodes that know each other.
+    /// Creates `count` nodes with forwarding entries for each other.
     pub(crate) async fn new(count: u8) -> Self {
         let wire = NetNs::create().unwrap();
         let switch = Wire::ensure(&wire).await.unwrap();
@@ -47,7 +47,8 @@ impl Lab {
         lab
     }
 
-    /// Tells every node that these tasks are on these nodes, and that nobody has other tasks' addresses.
+    /// Programs every node with these pairs of task address and node index, and removes the entries of all
+    /// other tasks.
     pub(crate) async fn forward(&self, tasks: &[(Ipv4Addr, u8)]) {
         for node in &self.nodes {
             let wanted = self.elsewhere(node, tasks);
@@ -60,7 +61,7 @@ impl Lab {
         }
     }
 
-    /// What isn't on a node: other nodes, and tasks there.
+    /// Returns the endpoints that are remote for `node`: the other nodes and their tasks.
     pub(crate) fn elsewhere(
         &self,
         node: &NodeNetwork,
@@ -71,7 +72,7 @@ impl Lab {
         nodes.chain(tasks).filter(|(_, at)| *at != node.spec().underlay).collect()
     }
 
-    /// A connected container behind its shield.
+    /// Creates a container whose traffic is blocked.
     pub(crate) async fn shielded(&self, node: usize, instance: &str, address: Ipv4Addr) -> Container {
         let namespace = NetNs::create().unwrap();
         let container = Container { namespace, instance: instance.to_owned(), address };
@@ -79,7 +80,7 @@ impl Lab {
         container
     }
 
-    /// A connected container that packets reach.
+    /// Creates a container whose traffic is unblocked.
     pub(crate) async fn container(&self, node: usize, instance: &str, address: Ipv4Addr) -> Container {
         let container = self.shielded(node, instance, address).await;
         self.nodes[node].lower_shield(instance, address).await.unwrap();
@@ -87,7 +88,7 @@ impl Lab {
     }
 }
 
-/// The rules of a node with these containers, in a cluster of all nodes of the lab.
+/// Returns the firewall rules for a lab node that runs these containers.
 pub(crate) fn rules(lab: &Lab, containers: &[&Container]) -> Rules {
     Rules {
         here: containers.iter().map(|container| container.address).collect(),
@@ -102,7 +103,7 @@ impl Container {
         VethSpec { instance: &self.instance, address: self.address }
     }
 
-    /// Listens inside, on a port of the kernel's choice.
+    /// Listens on an ephemeral port inside the container.
     pub(crate) fn listen(&self) -> (TcpListener, SocketAddr) {
         let address = self.address;
         let listener = self.namespace.run(move || TcpListener::bind((address, 0)).unwrap()).unwrap();
@@ -110,7 +111,7 @@ impl Container {
         (listener, local)
     }
 
-    /// Connects from inside.
+    /// Opens a TCP connection from inside the container.
     pub(crate) fn connect(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
         let stream =
             self.namespace.run(move || TcpStream::connect_timeout(&to, Duration::from_secs(5))).unwrap()?;
@@ -136,13 +137,13 @@ pub(crate) fn spec(node: u8) -> NodeSpec {
     }
 }
 
-/// Sends `said` one way and takes it in at the other end.
+/// Writes `said` to one end of a connection and asserts that the other end receives it.
 pub(crate) fn tell(from: &mut TcpStream, to: &mut TcpStream, said: &[u8]) {
     from.write_all(said).unwrap();
     assert_eq!(hear(to, said.len()), said);
 }
 
-/// Takes in so many bytes.
+/// Reads exactly `length` bytes.
 pub(crate) fn hear(stream: &mut TcpStream, length: usize) -> Vec<u8> {
     let mut heard = vec![0; length];
     stream.read_exact(&mut heard).unwrap();

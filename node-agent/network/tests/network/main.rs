@@ -1,6 +1,7 @@
-//! The container network on the real kernel: three nodes made of namespaces. Needs root.
+//! Integration tests of the container network on the real kernel, with network namespaces as nodes. Requires
+//! root.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
+#![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 mod asking;
 mod figures;
@@ -94,7 +95,7 @@ async fn making_it_again_changes_nothing() {
     assert_eq!(again.shield("s-0@1").await.unwrap(), Some(Shield::Down));
 }
 
-/// The machine's table is larger by far, and listing connections takes as long as it is large.
+/// The global TCP hash table is much larger, and the time to list connections grows with the table's size.
 #[tokio::test]
 async fn connections_of_a_container_have_a_table_of_their_own() {
     let lab = Lab::new(1).await;
@@ -107,7 +108,7 @@ async fn connections_of_a_container_have_a_table_of_their_own() {
 async fn a_shielded_container_neither_hears_nor_answers() {
     let lab = Lab::new(2).await;
     let client = lab.container(1, "c-0@1", CLIENT).await;
-    // No socket listens: without the shield the kernel refuses at once.
+    // No socket is listening, so the kernel refuses the connection unless traffic is blocked.
     let server = lab.container(0, "s-0@1", SERVER).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
     let refused = client.connect((SERVER, 9).into()).unwrap_err();
@@ -173,7 +174,7 @@ async fn removing_leaves_nothing() {
     drop(container);
 }
 
-/// Links that a kernel puts into every new namespace.
+/// Whether the kernel creates a link with this name in every new namespace.
 fn is_kernels_own(name: &str) -> bool {
     ["lo", "tunl0", "sit0", "gre0", "ifb0", "ifb1"].contains(&name)
 }

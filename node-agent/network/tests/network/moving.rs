@@ -1,4 +1,4 @@
-//! An address moves from one node to another while a client on a third talks to it.
+//! Tests in which an address migrates between two nodes while a client on a third is connected to it.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpStream};
@@ -13,7 +13,7 @@ use crate::sys;
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
 
-/// Long enough for a kernel that wanted to answer, and for a peer that wanted to send again.
+/// Simulated freeze time: long enough for the kernel to send a reset and for the peer to retransmit.
 const FREEZE: Duration = Duration::from_millis(300);
 
 struct Scene {
@@ -46,11 +46,12 @@ async fn an_address_moves_with_its_connection() {
     source.begin_incoming(&hold).await.unwrap();
     source.raise_shield("s-0@1").await.unwrap();
     let connection = sys::take(far);
-    // More than a packet: segments that the kernel hands around whole, checksums still to be filled in.
+    // More than one packet, so that the kernel passes GSO segments whose checksums are not filled in yet.
     let during = vec![7; 50_000];
     near.write_all(&during).unwrap();
 
-    // The target's namespace has the address but no sockets yet, and hears nothing that it could refuse.
+    // The target's namespace has the address but no sockets yet. It is blocked, so it receives nothing that
+    // it could reset.
     let moved = lab.shielded(1, "s-0@2", SERVER).await;
     assert_eq!(target.shield("s-0@2").await.unwrap(), Some(Shield::Up));
     let outgoing = target.hold_outgoing("s-0@2").await.unwrap();
@@ -65,8 +66,8 @@ async fn an_address_moves_with_its_connection() {
     let received = source.relay_to_node(hold, underlay(1), Duration::ZERO).await.unwrap();
     assert_eq!(hear(&mut far, during.len()), during);
     tell(&mut far, &mut near, b"after");
-    eprintln!("answered {:?} after the commit; {received:?}, {sent:?}", committed.elapsed());
-    // What was kept was delivered, not left to its senders to repeat.
+    eprintln!("responded {:?} after the commit; {received:?}, {sent:?}", committed.elapsed());
+    // The buffered frames were delivered, not left for their senders to retransmit.
     assert!(received.frames > 0 && received.lost + sent.lost == 0, "{received:?}, {sent:?}");
     tell(&mut near, &mut far, &[1; 100_000]);
 
@@ -129,14 +130,14 @@ async fn a_namespace_without_sockets_does_not_reset_its_peers() {
     let (source, target) = (&lab.nodes[0], &lab.nodes[1]);
     source.raise_shield("s-0@1").await.unwrap();
     let connection = sys::take(far);
-    // Everybody already sends to the target, nobody keeps anything, and the target has no sockets yet.
+    // All nodes already forward to the target, nothing is buffered, and the target has no sockets yet.
     let moved = lab.shielded(1, "s-0@2", SERVER).await;
     lab.forward(&[(SERVER, 1), (CLIENT, 2)]).await;
     near.write_all(b"during").unwrap();
     thread::sleep(FREEZE);
     let mut far = moved.namespace.run(|| sys::give(&connection)).unwrap();
     target.lower_shield("s-0@2", SERVER).await.unwrap();
-    // Slower, because the peer has to repeat itself, and still without a reset or a lost byte.
+    // The peer has to retransmit, which is slower, but there is no reset and no data loss.
     assert_eq!(hear(&mut far, 6), b"during");
     tell(&mut far, &mut near, b"after");
     drop(client);

@@ -1,4 +1,4 @@
-//! Connections between tasks and a machine that is no node, and what becomes of them when a task moves.
+//! Tests for connections between tasks and an external host, including across migrations.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     (stream, from)
 }
 
-/// Takes a task's connection to another node, as a move does.
+/// Moves a task's connection to another node, as a migration does.
 async fn moved(lab: &Lab, stream: TcpStream, [from, to]: [usize; 2], epoch: u32) -> (Container, TcpStream) {
     let (old, new) = (&lab.nodes[from], &lab.nodes[to]);
     old.raise_shield(&format!("t-0@{epoch}")).await.unwrap();
@@ -50,7 +50,7 @@ async fn a_connection_to_the_outside_goes_on_when_its_task_moves() {
     let listener = lab.outside.run(|| TcpListener::bind((OUTSIDE, 0)).unwrap()).unwrap();
     let mut near = task.connect(listener.local_addr().unwrap()).unwrap();
     let (mut far, from) = accept(&listener);
-    assert_eq!(from.ip(), underlay(0), "the node stands for its task");
+    assert_eq!(from.ip(), underlay(0), "the task should be masqueraded as its node");
     tell(&mut near, &mut far, b"before");
     let mut container;
     for (epoch, way) in (1..).zip([[0, 1], [1, 2], [2, 0], [0, 2]]) {
@@ -59,7 +59,7 @@ async fn a_connection_to_the_outside_goes_on_when_its_task_moves() {
             tell(&mut near, &mut far, b"after");
             tell(&mut far, &mut near, b"and back");
         }
-        // Others begin where the task is.
+        // New connections use the task's current node.
         let others = container.connect(listener.local_addr().unwrap()).unwrap();
         assert_eq!(listener.accept().unwrap().1.ip(), underlay(u8::try_from(way[1]).unwrap()));
         drop(others);
@@ -86,10 +86,11 @@ async fn a_published_port_leads_to_a_task_from_every_node() {
     tell(&mut passed_on, &mut far, b"passed on");
     let near = direct.insert(dial(0));
     let (mut far, from) = accept(&listener);
-    assert_eq!(from.ip(), OUTSIDE, "the task sees who it is");
+    assert_eq!(from.ip(), OUTSIDE, "the task should see the client's real address");
     tell(near, &mut far, b"direct");
     drop(passed_on);
-    // The task moves away from the node that was dialled, and the connection goes on through it.
+    // The task migrates away from the node that the client connected to, and the connection continues through
+    // that node.
     std::thread::sleep(Duration::from_millis(20));
     let mut far = moved(&lab, far, [0, 1], 1).await;
     tell(near, &mut far.1, b"after");
@@ -108,14 +109,14 @@ async fn who_is_just_connecting_when_a_task_moves_finds_it() {
     };
     guard(0, &[&old]);
     guard(1, &[]);
-    // A frozen task doesn't answer, and who connects asks again after a second.
+    // A frozen task doesn't respond, and the client retransmits its SYN after a second.
     lab.nodes[0].raise_shield("t-0@1").await.unwrap();
     let dialled = SocketAddr::from((underlay(0), 80));
     let dial = move || TcpStream::connect_timeout(&dialled, Duration::from_secs(8)).map(drop);
     let outside = lab.outside.try_clone().unwrap();
     let client = std::thread::spawn(move || outside.run(dial).unwrap());
     std::thread::sleep(Duration::from_millis(200));
-    assert_eq!(lab.nodes[0].flows(TASK).unwrap(), [], "it isn't one yet");
+    assert_eq!(lab.nodes[0].flows(TASK).unwrap(), [], "a connection in the handshake should not be listed");
     lab.nodes[0].delete_veth("t-0@1").await.unwrap();
     guard(0, &[]);
     let new = lab.container(1, "t-0@2", TASK).await;
@@ -143,14 +144,14 @@ async fn datagrams_go_on_to_a_task_that_can_serve() {
     let client = lab.outside.run(|| UdpSocket::bind((OUTSIDE, 0)).unwrap()).unwrap();
     client.connect((underlay(0), 53)).unwrap();
     let gets = |server: &UdpSocket| {
-        // That nobody takes one is told with the next.
+        // The ICMP error for an undelivered datagram is reported by the next send.
         let _ = client.send(b"who?").or_else(|_| client.send(b"who?"));
         server.recv(&mut [0; 8]).is_ok()
     };
     lead(&[]);
-    assert!(!gets(&servers[0]), "nobody can serve yet");
+    assert!(!gets(&servers[0]), "no task is ready yet");
     lead(&[TASK]);
     assert!(gets(&servers[0]));
     lead(&[OTHER]);
-    assert!(gets(&servers[1]), "the first one is gone");
+    assert!(gets(&servers[1]), "the flow should switch to the second task");
 }

@@ -1,4 +1,4 @@
-//! Service addresses on the real kernel: a cgroup of its own, and real sockets.
+//! Tests for service IPs on the real kernel, with a dedicated cgroup and real sockets.
 
 use std::fs;
 use std::io::{ErrorKind, Read};
@@ -13,7 +13,8 @@ const SHOP: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 5);
 const TASKS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(127, 1, 0, 1), Ipv4Addr::new(127, 1, 0, 2), Ipv4Addr::new(127, 1, 0, 3)];
 
-/// A cgroup that this test's threads can enter one by one, and that goes with it. So it is below the process's own.
+/// A threaded cgroup that individual test threads can enter, removed on drop. It has to be a child of the
+/// process's own cgroup.
 struct Group(PathBuf);
 
 impl Group {
@@ -22,7 +23,7 @@ impl Group {
         let mut mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
         let mount = mounts.find(|mount| mount[2] == "cgroup2").expect("a cgroup2 mount");
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
-        let own = own.lines().find_map(|line| line.strip_prefix("0::/")).expect("a cgroup of version 2");
+        let own = own.lines().find_map(|line| line.strip_prefix("0::/")).expect("a cgroup v2 entry");
         let name = format!("dray-test-{name}-{}", std::process::id());
         let dir = PathBuf::from(mount[1]).join(own).join(name);
         fs::create_dir(&dir).unwrap();
@@ -30,7 +31,7 @@ impl Group {
         Group(dir)
     }
 
-    /// Runs work on a thread within the cgroup.
+    /// Runs `work` on a thread inside the cgroup.
     fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let work = || {
             fs::write(self.0.join("cgroup.threads"), nix::unistd::gettid().to_string()).unwrap();
@@ -73,9 +74,9 @@ fn connections_to_a_service_go_to_its_tasks() {
     };
     let [first, second, _] = reached(64, (SHOP, port).into());
     assert!(first > 10 && second > 10 && first + second == 64, "{first} and {second}");
-    // As Java connects.
+    // Connect with an IPv4-mapped address, as Java does.
     assert_eq!(reached(8, (SHOP.to_ipv6_mapped(), port).into()).iter().sum::<usize>(), 8);
-    // A task goes, and another agent takes over.
+    // One task is removed, and a new agent replaces the programs.
     let mut services = Services::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[1..2], true))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
@@ -172,6 +173,6 @@ fn without_a_table_nobody_answers() {
     assert_eq!(
         near.unwrap().read(&mut [0]).map_err(|error| error.kind()),
         Ok::<_, ErrorKind>(0),
-        "others are left alone"
+        "addresses that are not service IPs should be unchanged"
     );
 }

@@ -1,6 +1,5 @@
-//! What a container's runtime and CRIU would do: a network namespace owned by a user namespace, and an
-//! established TCP connection taken from one namespace to another with `TCP_REPAIR`
-//! (<https://lwn.net/Articles/495304/>).
+//! Stand-ins for the container runtime and CRIU: a network namespace owned by a user namespace, and moving an
+//! established TCP connection between namespaces with `TCP_REPAIR` (<https://lwn.net/Articles/495304/>).
 
 #![expect(unsafe_code, reason = "TCP_REPAIR's socket options and unsharing in a child have no safe binding")]
 
@@ -26,7 +25,7 @@ const OPTION_WINDOW_SCALE: u32 = 3;
 const OPTION_SACK: u32 = 4;
 const OPTION_TIMESTAMPS: u32 = 8;
 
-/// Starts a process in a user namespace of its own that owns its network namespace.
+/// Starts a process in a new user namespace that owns a new network namespace.
 pub(crate) fn start_in_user_namespace() -> Child {
     let mut command = Command::new("sleep");
     command.arg("60");
@@ -35,7 +34,7 @@ pub(crate) fn start_in_user_namespace() -> Child {
     unsafe { command.pre_exec(leave) }.spawn().unwrap()
 }
 
-/// All that is needed to bring a connection with empty queues up elsewhere.
+/// The state needed to restore a TCP connection with empty queues in another namespace.
 #[derive(Debug)]
 pub(crate) struct Connection {
     local: SocketAddrV4,
@@ -48,7 +47,7 @@ pub(crate) struct Connection {
     window: [u32; 5],
 }
 
-/// Takes a connection out of its namespace. Its peer hears nothing of it.
+/// Saves a connection's state and closes its socket in repair mode, so that the peer notices nothing.
 pub(crate) fn take(stream: TcpStream) -> Connection {
     let fd = stream.as_raw_fd();
     set(fd, libc::TCP_REPAIR, &ON);
@@ -71,7 +70,7 @@ pub(crate) fn take(stream: TcpStream) -> Connection {
     }
 }
 
-/// Brings a connection up in the calling thread's namespace.
+/// Restores a connection in the calling thread's network namespace.
 pub(crate) fn give(connection: &Connection) -> TcpStream {
     let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).unwrap();
     let raw = fd.as_raw_fd();
@@ -97,7 +96,7 @@ pub(crate) fn give(connection: &Connection) -> TcpStream {
 
 fn set<T>(fd: i32, option: i32, value: &T) {
     let length = libc::socklen_t::try_from(size_of::<T>()).unwrap();
-    // SAFETY: value lives through the call and the length is its own.
+    // SAFETY: `value` outlives the call, and the length passed is its size.
     let done = unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, option, (&raw const *value).cast(), length) };
     assert_eq!(done, 0, "setsockopt {option}: {}", io::Error::last_os_error());
 }
@@ -114,7 +113,7 @@ fn get<T: Copy>(fd: i32, option: i32) -> T {
     unsafe { value.assume_init() }
 }
 
-/// A packet socket on the link of a container, for frames of all types.
+/// Opens a packet socket for all protocols on a container's `eth0`.
 fn frames(container: &NetNs) -> OwnedFd {
     let open = || {
         let every = libc::c_int::from(u16::try_from(libc::ETH_P_ALL).unwrap().to_be());
@@ -122,25 +121,25 @@ fn frames(container: &NetNs) -> OwnedFd {
         let fd = unsafe {
             OwnedFd::from_raw_fd(libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, every))
         };
-        // SAFETY: the structure is plain numbers.
+        // SAFETY: the structure contains only integers, for which zero is valid.
         let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
         address.sll_family = u16::try_from(libc::AF_PACKET).unwrap();
         address.sll_protocol = u16::try_from(libc::ETH_P_ALL).unwrap().to_be();
         address.sll_ifindex = i32::try_from(nix::net::if_::if_nametoindex("eth0").unwrap()).unwrap();
         let length = libc::socklen_t::try_from(size_of_val(&address)).unwrap();
-        // SAFETY: the address lives through the call, and the length is its own.
+        // SAFETY: `address` outlives the call, and the length passed is its size.
         assert_eq!(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) }, 0);
         fd
     };
     container.run(open).unwrap()
 }
 
-/// Sends a frame from a container as it is.
+/// Sends a raw frame from a container.
 pub(crate) fn send_frame(container: &NetNs, frame: &[u8]) {
     assert_eq!(nix::unistd::write(frames(container), frame).unwrap(), frame.len());
 }
 
-/// Whether a frame arrives at a container when it is sent.
+/// Runs `send` and returns whether `frame` then arrives at the container.
 pub(crate) fn arrives(container: &NetNs, frame: &[u8], send: impl FnOnce()) -> bool {
     let mut heard = File::from(frames(container));
     send();

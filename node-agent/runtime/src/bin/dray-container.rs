@@ -28,7 +28,7 @@ fn usage() -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Runs the bundle's container, and leaves what is left of it to look at.
+/// Runs the bundle's container until it exits and returns the exit code. Its state is kept for inspection.
 fn run_to_the_end(containers: &str, run: &str, bundle: &str) -> Result<i32, Box<dyn std::error::Error>> {
     let bundle: Bundle = serde_json::from_slice(&std::fs::read(bundle)?)?;
     let container = Runtime::new(PathBuf::from(containers), PathBuf::from(run))?.create(&bundle)?;
@@ -39,5 +39,5 @@ fn run_to_the_end(containers: &str, run: &str, bundle: &str) -> Result<i32, Box<
             return Ok(exit.code);
         }
     }
-    Err("the shim ended".into())
+    Err("shim exited unexpectedly".into())
 }

@@ -1,4 +1,4 @@
-//! Makes a cgroup, enters it, freezes and kills what is in it, and removes it.
+//! Creates, joins, freezes, kills and removes cgroups.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -13,91 +13,73 @@ use thiserror::Error;
 
 use super::{Cgroup, Controller, Hierarchy, Version};
 
-/// How long the kernel may take to freeze a container, or to let go of one that is removed.
+/// Timeout for the kernel to freeze a cgroup, or to release one that is being removed.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time between two looks at a cgroup that is freezing or being removed.
+/// Polling interval while waiting for a cgroup to freeze or be removed.
 const CGROUP_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
-/// Why something couldn't be done to a cgroup.
+/// An error from a cgroup operation.
 #[derive(Debug, Error)]
 pub enum CgroupError {
-    /// The directory couldn't be made.
-    #[error("create cgroup {path}")]
+    #[error("failed to create cgroup {path}")]
     Create {
-        /// The directory.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// A control file couldn't be read.
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// A control file couldn't be written.
-    #[error("write {path}")]
+    #[error("failed to write {path}")]
     Write {
-        /// The file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// The node has no hierarchy for what was asked.
-    #[error("the node has no cgroup hierarchy for {controller:?}")]
+    #[error("cgroup controller {controller:?} is not available on this node")]
     Missing {
-        /// The controller that no hierarchy has.
         controller: Controller,
     },
-    /// The processes need more than they would be allowed to have.
+    /// Current memory usage exceeds the requested limit.
     #[error("the container uses {used_mib} MiB of memory, more than the new limit of {wanted_mib} MiB")]
     InUse {
-        /// What they use.
         used_mib: u64,
-        /// The limit.
         wanted_mib: u64,
     },
-    /// The processes didn't stop in time. Usually one of them waits for a disk or a network file system.
+    /// The freeze timed out, usually because a process is blocked on a disk or a network filesystem.
     #[error("cgroup {path} did not freeze within {seconds} s", seconds = CGROUP_TIMEOUT.as_secs())]
     NotFrozen {
-        /// The freezer's directory.
         path: PathBuf,
     },
-    /// The directory couldn't be removed.
-    #[error("remove cgroup {path}")]
+    #[error("failed to remove cgroup {path}")]
     Remove {
-        /// The directory.
         path: PathBuf,
-        /// The last error.
+        /// The error from the last attempt.
         #[source]
         cause: io::Error,
     },
 }
 
 impl Cgroup {
-    /// Whether there is a container, or was one until just now.
+    /// Whether the cgroup's directory exists in any hierarchy.
     #[must_use]
     pub fn exists(&self) -> bool {
         self.hierarchies.iter().any(|hierarchy| hierarchy.dir.exists())
     }
 
-    /// Makes the cgroup's directories. Safe to repeat.
-    ///
-    /// # Errors
-    /// When a directory can't be made.
+    /// Creates the cgroup's directories. Idempotent.
     pub fn ensure(&self) -> Result<(), CgroupError> {
         self.dirs().try_for_each(|dir| {
             fs::create_dir_all(dir).map_err(|cause| CgroupError::Create { path: dir.to_owned(), cause })
         })
     }
 
-    /// Opens the cgroup for a new process, which may be unable to see its directories.
+    /// Opens the descriptors that a new process needs to join the cgroup, since that process may not see the
+    /// cgroup filesystem.
     pub(crate) fn open_entry(&self) -> Result<Entry, CgroupError> {
         let mut entry = Entry { birthplace: None, doors: Vec::new() };
         for hierarchy in &self.hierarchies {
@@ -113,10 +95,10 @@ impl Cgroup {
         Ok(entry)
     }
 
-    /// Freezes every process, and returns when all stand still.
+    /// Freezes all processes in the cgroup and waits until they are frozen.
     ///
     /// # Errors
-    /// When the processes don't stop within 5 s, or the freezer can't be used.
+    /// Fails if the freeze takes longer than 5 s, or the freezer is unavailable.
     pub fn freeze(&self) -> Result<(), CgroupError> {
         let freezer = self.freezer()?;
         write_freezer(freezer, true)?;
@@ -130,46 +112,35 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Thaws every process.
-    ///
-    /// # Errors
-    /// When the freezer can't be used.
+    /// Thaws all processes in the cgroup.
     pub fn thaw(&self) -> Result<(), CgroupError> {
         write_freezer(self.freezer()?, false)
     }
 
-    /// Whether every process is frozen.
-    ///
-    /// # Errors
-    /// When the freezer can't be read.
+    /// Whether all processes in the cgroup are frozen.
     pub fn is_frozen(&self) -> Result<bool, CgroupError> {
         is_frozen(self.freezer()?)
     }
 
-    /// Kills every process, frozen or not. A cgroup that doesn't exist has no processes.
-    ///
-    /// # Errors
-    /// When the cgroup's files can't be used.
+    /// Sends SIGKILL to all processes in the cgroup, including frozen ones. Succeeds if the cgroup does not
+    /// exist.
     pub fn kill_all(&self) -> Result<(), CgroupError> {
         let freezer = self.freezer()?;
         if freezer.version == Version::V2 && write_existing(&freezer.dir.join("cgroup.kill"), "1")? {
             return Ok(());
         }
         for pid in self.pids()? {
-            // A process that has gone meanwhile is as dead as wanted.
+            // The process may have exited already, which is fine.
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
         match freezer.version {
-            // A process frozen by the v1 freezer takes the signal when it is thawed.
+            // A process frozen by the v1 freezer handles the signal only once thawed.
             Version::V1 => write_existing(&freezer.dir.join("freezer.state"), "THAWED").map(drop),
             Version::V2 => Ok(()),
         }
     }
 
-    /// The pids of all processes, as the node sees them. Empty if the cgroup doesn't exist.
-    ///
-    /// # Errors
-    /// When the list can't be read.
+    /// Returns the host PIDs of all processes in the cgroup. Empty if the cgroup does not exist.
     pub fn pids(&self) -> Result<Vec<i32>, CgroupError> {
         let mut pids: Vec<i32> = Vec::new();
         for dir in self.dirs() {
@@ -181,10 +152,10 @@ impl Cgroup {
         Ok(pids)
     }
 
-    /// Kills what is left in the cgroup and removes its directories, with those of nested cgroups. Safe to repeat.
+    /// Kills any remaining processes and removes the cgroup, including nested cgroups. Idempotent.
     ///
     /// # Errors
-    /// When a directory stays busy for 5 s.
+    /// Fails if a directory is still busy after 5 s.
     pub fn remove(&self) -> Result<(), CgroupError> {
         let deadline = Instant::now() + CGROUP_TIMEOUT;
         self.dirs().try_for_each(|dir| {
@@ -208,10 +179,11 @@ impl Cgroup {
     }
 }
 
-/// The way into a cgroup for a process that has one thread.
+/// Open descriptors that let a single-threaded process join a cgroup quickly.
 ///
-/// To move another process costs the kernel a grace period (8 to 15 ms), because that process must not fork meanwhile.
-/// This way costs nothing: on the v2 tree a process is born in its cgroup, and on v1 it moves its only thread itself.
+/// Moving another process into a cgroup costs a kernel grace period (8 to 15 ms), because that process must
+/// not fork meanwhile. This type avoids the delay: on v2 the process is cloned directly into the cgroup, and
+/// on v1 it moves its own only thread.
 #[derive(Debug)]
 pub(crate) struct Entry {
     birthplace: Option<OwnedFd>,
@@ -219,16 +191,16 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// The v2 directory that the process must be born in, see [`crate::sys::CloneOptions`].
+    /// The v2 cgroup directory to clone the process into. See [`crate::sys::CloneOptions`].
     pub(crate) fn birthplace(&self) -> Option<BorrowedFd<'_>> {
         self.birthplace.as_ref().map(AsFd::as_fd)
     }
 
-    /// Moves the calling process into the v1 hierarchies, in which nobody can be born, and closes the cgroup's
-    /// directories: a directory of the node must not be open in a container.
+    /// Moves the calling process into the v1 hierarchies, which don't support `CLONE_INTO_CGROUP`. Also
+    /// closes the cgroup descriptors, because host directories must not stay open in a container.
     pub(crate) fn pass(self) -> Result<(), CgroupError> {
         self.doors.iter().try_for_each(|door| {
-            // "0" is the caller.
+            // "0" means the calling thread.
             let moved = rustix::io::write(&door.file, b"0");
             moved
                 .map(drop)
@@ -237,7 +209,7 @@ impl Entry {
     }
 }
 
-/// An open `tasks`: the kernel checks the rights of who opened it.
+/// An open cgroup v1 `tasks` file. The kernel checks writes against the credentials of the opener.
 #[derive(Debug)]
 struct Door {
     path: PathBuf,
@@ -275,7 +247,7 @@ fn is_frozen(freezer: &Hierarchy) -> Result<bool, CgroupError> {
     Ok(text.lines().any(|l| l == line))
 }
 
-/// Writes a control file; `false` if there is none (or its cgroup is gone).
+/// Writes a control file. Returns `false` if the file or its cgroup does not exist.
 pub(super) fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupError> {
     match fs::write(path, value) {
         Ok(()) => Ok(true),
@@ -284,7 +256,7 @@ pub(super) fn write_existing(path: &Path, value: &str) -> Result<bool, CgroupErr
     }
 }
 
-/// Reads a control file; nothing if there is none (or its cgroup is gone).
+/// Reads a control file. Returns an empty string if the file or its cgroup does not exist.
 pub(super) fn read_existing(path: &Path) -> Result<String, CgroupError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(text),
@@ -293,12 +265,13 @@ pub(super) fn read_existing(path: &Path) -> Result<String, CgroupError> {
     }
 }
 
-/// The kernel says `ENODEV` for a file that was open, or being opened, when its cgroup was removed.
+/// Whether the error means the cgroup no longer exists. The kernel returns `ENODEV` if it was removed while
+/// the file was open or being opened.
 pub(super) fn is_gone(cause: &io::Error) -> bool {
     cause.kind() == ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ENODEV)
 }
 
-/// Removes a cgroup directory with those inside of it. Control files go by themselves.
+/// Removes a cgroup directory and its child cgroups. The kernel removes the control files.
 fn remove_tree(dir: &Path) -> io::Result<()> {
     match fs::remove_dir(dir) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(()),

@@ -1,6 +1,7 @@
-//! Lets processes open only the harmless devices, even if they find the node of another one.
+//! Device cgroup allowlist: containers can open only safe devices, even if they obtain a node for another
+//! device.
 //!
-//! Making a node stays allowed: a user namespace forbids it anyway, and overlayfs makes its whiteouts that way.
+//! `mknod` stays allowed: a user namespace forbids it anyway, and overlayfs needs it to create whiteouts.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +12,7 @@ use super::{Cgroup, CgroupError, Controller, Version};
 use crate::devices::NODES;
 use dray_linux::bpf::attach_device_program;
 
-// Operations of BPF (RFC 9669).
+// BPF opcodes (RFC 9669).
 const LOAD_WORD: u64 = 0x61;
 const SET: u64 = 0xb7;
 const AND: u64 = 0x57;
@@ -25,10 +26,7 @@ const CHARACTER_DEVICE: u32 = 2;
 const READ_OR_WRITE: u32 = 6 << 16;
 
 impl Cgroup {
-    /// Confines this cgroup and all below it. Safe to repeat.
-    ///
-    /// # Errors
-    /// When the kernel can't confine devices.
+    /// Applies the device allowlist to this cgroup and its descendants. Idempotent.
     pub fn confine_devices(&self) -> Result<(), CgroupError> {
         let v2 = self.hierarchies.iter().find(|hierarchy| hierarchy.version == Version::V2);
         let hierarchy = v2.map_or_else(|| self.needed(Controller::Devices), Ok)?;
@@ -42,13 +40,14 @@ impl Cgroup {
     }
 }
 
-/// Major and minor numbers of character devices: those in `/dev`, `ptmx`, and all terminals.
+/// The (major, minor) numbers of allowed character devices: those in `/dev`, `ptmx`, and all
+/// pseudo-terminals.
 fn allowed() -> impl Iterator<Item = (u32, Option<u32>)> {
     NODES.into_iter().map(|(_, major, minor)| (major, Some(minor))).chain([(5, Some(2)), (136, None)])
 }
 
 fn write_rules(dir: &Path) -> io::Result<()> {
-    // The kernel refuses this step once the cgroup has children.
+    // The kernel rejects the deny-all rule once the cgroup has children.
     if fs::read_to_string(dir.join("devices.list"))?.starts_with('a') {
         fs::write(dir.join("devices.deny"), "a")?;
     }
@@ -58,7 +57,8 @@ fn write_rules(dir: &Path) -> io::Result<()> {
     rules.chain(["c *:* m".into()]).try_for_each(|rule| fs::write(dir.join("devices.allow"), rule))
 }
 
-/// A program that returns 1 for what is allowed. Register 1 points to the kind of access, the major and the minor number.
+/// Builds the BPF device filter, which returns 1 to allow access. Register 1 points to the access type, major
+/// and minor number.
 fn program() -> Vec<u64> {
     let op = |code: u64, register: u64, offset: u64, value: u32| {
         code | register << 8 | offset << 16 | u64::from(value) << 32

@@ -9,20 +9,20 @@ use serde::{Deserialize, Serialize};
 
 use super::{Cgroup, CgroupError, Controller, Version};
 
-/// What a cgroup may transfer per second on one device. `None` is no limit.
+/// Per-second I/O limits of a cgroup on one block device. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IoRates {
-    /// Bytes read and bytes written.
+    /// Bytes per second, as `[read, write]`.
     pub bytes: [Option<u64>; 2],
-    /// Read requests and write requests.
+    /// IOPS, as `[read, write]`.
     pub requests: [Option<u64>; 2],
 }
 
 impl Cgroup {
-    /// Replaces the limits for a block device, also while the container runs. `device` is its `st_dev`.
+    /// Replaces the I/O limits for the block device whose `st_dev` is `device`. Works on a running container.
     ///
     /// # Errors
-    /// When the cgroup has no I/O controller, or the kernel lacks `CONFIG_BLK_DEV_THROTTLING`.
+    /// Fails if the cgroup has no I/O controller, or the kernel lacks `CONFIG_BLK_DEV_THROTTLING`.
     pub fn limit_io(&self, device: u64, rates: IoRates) -> Result<(), CgroupError> {
         let hierarchy = self.needed(Controller::Io)?;
         writes(hierarchy.version, rates).into_iter().try_for_each(|(file, limit)| {
@@ -33,7 +33,7 @@ impl Cgroup {
     }
 }
 
-/// The control files, each with what follows the device's number.
+/// Returns each control file with the value to write after the device number.
 fn writes(version: Version, IoRates { bytes, requests }: IoRates) -> Vec<(String, String)> {
     let all = [
         ("read_bps", "rbps", bytes[0]),

@@ -1,6 +1,6 @@
-//! Finds the node's cgroup layout, and the directories below which the containers' cgroups are made.
+//! Detects the node's cgroup layout and the parent cgroup of all containers.
 //!
-//! Parsing is separate from reading, so that the tests can have tables of layouts that their machine doesn't have.
+//! Parsing is separate from file access, so tests can cover layouts that the test machine doesn't have.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -11,60 +11,51 @@ use thiserror::Error;
 use super::{Cgroup, Controller, Hierarchy, Version};
 use crate::id::InstanceId;
 
-/// The cgroup that the agent moves itself into on the v2 tree. There, a cgroup that hands controllers to its children
-/// can't hold processes.
+/// The leaf cgroup that the agent moves itself into on cgroup v2, where a cgroup that delegates controllers
+/// cannot contain processes.
 const AGENT_LEAF: &str = "dray-agent";
 
-/// The cgroup below which one agent makes those of its containers.
+/// The parent cgroup of all containers of one agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CgroupRoot {
-    /// The root itself, seen as a cgroup.
     root: Cgroup,
-    /// The caller's own cgroup, the root's ancestor.
+    /// The caller's own cgroup, an ancestor of `root`.
     own: Cgroup,
 }
 
-/// Why the cgroup layout couldn't be found out or prepared.
+/// An error from detecting or preparing the cgroup layout.
 #[derive(Debug, Error)]
 pub enum LayoutError {
-    /// A file of `/proc/self` couldn't be read.
-    #[error("read {path}")]
+    #[error("failed to read {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
-    /// No hierarchy offers what containers need.
     #[error("no cgroup hierarchy with a freezer is mounted")]
     NoFreezer,
-    /// A path that can't name a cgroup below another.
-    #[error("{path:?} can't be the containers' cgroup: it must name a directory, without `.` and `..`")]
+    #[error("invalid parent cgroup {path:?}: must name a directory and not contain `.` or `..`")]
     BadPath {
-        /// The path.
         path: PathBuf,
     },
-    /// A directory couldn't be made or a control file not be written.
-    #[error("write {path}")]
+    /// Creating a directory or writing a control file failed.
+    #[error("failed to write {path}")]
     Write {
-        /// The directory or file.
         path: PathBuf,
-        /// The error that caused it.
         #[source]
         cause: io::Error,
     },
 }
 
 impl CgroupRoot {
-    /// Finds out the layout, and changes nothing. `path` names the containers' cgroup: below the caller's own cgroup,
-    /// for example `dray`, or with a leading slash below the top of each hierarchy.
+    /// Detects the cgroup layout without modifying it. `path` is the containers' parent cgroup, relative to
+    /// the caller's own cgroup (for example `dray`) or, with a leading slash, to the root of each hierarchy.
     ///
-    /// On the v2 tree under systemd, use a leading slash. A service's cgroup that hands controllers down can't take the
-    /// service's process when it is started again ("Device or resource busy").
+    /// On cgroup v2 under systemd, use a leading slash. Once a service's cgroup delegates controllers, the
+    /// service cannot be restarted in it ("Device or resource busy").
     ///
     /// # Errors
-    /// When `/proc` can't be read, no freezer is mounted, or `path` is empty or has `.` or `..` in it.
+    /// Fails if `/proc` is unreadable, no freezer is mounted, or `path` is empty or contains `.` or `..`.
     pub fn discover(path: &Path) -> Result<Self, LayoutError> {
         let read = |path: &str| {
             fs::read_to_string(path).map_err(|cause| LayoutError::Read { path: path.into(), cause })
@@ -85,14 +76,10 @@ impl CgroupRoot {
         Ok(Self { root: below(&own, relative), own })
     }
 
-    /// Makes the directories of the containers' cgroup and, on the v2 tree, hands the controllers down to it. Safe to
-    /// repeat.
+    /// Creates the containers' parent cgroup and, on cgroup v2, delegates the controllers to it. Idempotent.
     ///
-    /// On the v2 tree this moves the calling process into a cgroup of its own, because the kernel hands no controllers
-    /// down from a cgroup that holds processes.
-    ///
-    /// # Errors
-    /// When a directory can't be made or a control file can't be written.
+    /// On v2 this moves the calling process into a leaf cgroup, because a cgroup that contains processes
+    /// cannot delegate controllers.
     pub fn ensure(&self) -> Result<(), LayoutError> {
         for (own, root) in self.own.hierarchies.iter().zip(&self.root.hierarchies) {
             make_dir(&root.dir)?;
@@ -105,7 +92,7 @@ impl CgroupRoot {
         Ok(())
     }
 
-    /// Names the cgroup of one container, and makes nothing.
+    /// Returns a container's cgroup without creating it.
     #[must_use]
     pub fn instance(&self, instance: &InstanceId) -> Cgroup {
         // Each v1 hierarchy adds to the time of a restore, so only containers with I/O limits join `blkio`.
@@ -114,13 +101,13 @@ impl CgroupRoot {
         cgroup
     }
 
-    /// Names the cgroup of a container that has I/O limits, and makes nothing.
+    /// Returns the cgroup of a container that has I/O limits, without creating it.
     #[must_use]
     pub fn instance_with_io(&self, instance: &InstanceId) -> Cgroup {
         below(&self.root, Path::new(instance.as_str()))
     }
 
-    /// The containers' common cgroup, for example to remove it.
+    /// The parent cgroup shared by all containers.
     #[must_use]
     pub fn cgroup(&self) -> &Cgroup {
         &self.root
@@ -140,7 +127,8 @@ fn write(path: PathBuf, text: &str) -> Result<(), LayoutError> {
     fs::write(&path, text).map_err(|cause| LayoutError::Write { path, cause })
 }
 
-/// The v2 controllers that must be switched on for children of `root`.
+/// Returns the `cgroup.subtree_control` value that enables the required v2 controllers for children of
+/// `root`.
 fn delegated(root: &Hierarchy) -> String {
     if root.version == Version::V1 {
         return String::new();
@@ -154,7 +142,8 @@ fn delegated(root: &Hierarchy) -> String {
     root.controllers.iter().filter_map(name).collect::<Vec<_>>().join(" ")
 }
 
-/// Moves this process out of `own`, unless `own` is the tree's root, which alone may hold processes and delegate.
+/// Moves this process from `own` into a leaf cgroup, unless `own` is the root cgroup, which may both contain
+/// processes and delegate.
 fn leave_own(own: &Hierarchy) -> Result<(), LayoutError> {
     if own.dir == own.mount_point {
         return Ok(());
@@ -164,25 +153,26 @@ fn leave_own(own: &Hierarchy) -> Result<(), LayoutError> {
     write(leaf.join("cgroup.procs"), "0")
 }
 
-/// Switches the controllers on from `own` down to `root`.
+/// Enables the `wanted` controllers in every cgroup from `own` down to `root`.
 fn delegate(own: &Hierarchy, root: &Hierarchy, wanted: &str) -> Result<(), LayoutError> {
     let mut downwards: Vec<&Path> =
         root.dir.ancestors().take_while(|dir| dir.starts_with(&own.dir)).collect();
     downwards.reverse();
     downwards.into_iter().try_for_each(|dir| {
         let file = dir.join("cgroup.subtree_control");
-        // Only for accounting: a cgroup that wasn't given the io controller can't hand it down, and all else works.
+        // Best effort: the io controller may not be delegated to this cgroup, and everything else works
+        // without it.
         let _not_given = fs::write(&file, "+io");
         write(file, wanted)
     })
 }
 
-/// The controllers that the v2 tree mounted at `mount_point` has (v1 may hold the others).
+/// Reads the controllers available in the v2 hierarchy at `mount_point`. The others may be bound to v1.
 fn offered_by_v2(mount_point: &Path) -> String {
     fs::read_to_string(mount_point.join("cgroup.controllers")).unwrap_or_default()
 }
 
-/// Our own cgroup from the texts of `/proc/self/mountinfo` and `/proc/self/cgroup`.
+/// Determines this process's cgroup from the contents of `/proc/self/mountinfo` and `/proc/self/cgroup`.
 fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path) -> String) -> Cgroup {
     let paths = parse_memberships(memberships);
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
@@ -209,7 +199,7 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
     Cgroup { hierarchies }
 }
 
-/// Leaves each controller to one hierarchy only: the v2 tree's, if it has it. The v2 tree can always confine devices.
+/// Assigns each controller to a single hierarchy, preferring v2. Device control is always available on v2.
 fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     let v2: Vec<Controller> = hierarchies
         .iter()
@@ -222,7 +212,7 @@ fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     hierarchies.retain(|hierarchy| !hierarchy.controllers.is_empty());
 }
 
-/// `/proc/self/cgroup`: controllers (comma-separated, empty for v2) and path, per line.
+/// Parses `/proc/self/cgroup` into a map from controller list (comma-separated, empty for v2) to cgroup path.
 fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
     text.lines()
         .filter_map(|line| {
@@ -237,7 +227,7 @@ struct CgroupMount<'a> {
     /// The part of the hierarchy that is mounted.
     root: &'a str,
     point: PathBuf,
-    /// The super block's options: among them the controllers, on v1.
+    /// The superblock options. On v1 they include the controller names.
     options: Vec<&'a str>,
 }
 
@@ -246,8 +236,8 @@ impl CgroupMount<'_> {
         self.options.iter().copied().find(|option| v1_controller(option).is_some()).unwrap_or_default()
     }
 
-    /// Where the cgroup `path` is seen through this mount. A leaf that we have moved into before is not where we
-    /// belong.
+    /// Returns the directory of the cgroup `path` under this mount. Strips the [`AGENT_LEAF`] that the agent
+    /// may have moved into earlier.
     fn directory_of(&self, path: &str) -> PathBuf {
         let path = match self.version {
             Version::V1 => path,
@@ -258,7 +248,8 @@ impl CgroupMount<'_> {
     }
 }
 
-/// One line of mountinfo, if it is a cgroup hierarchy: `id parent dev root point opts [tags] - type source superopts`.
+/// Parses a mountinfo line if it is a cgroup mount:
+/// `id parent dev root point opts [tags] - type source superopts`.
 fn parse_mount(line: &str) -> Option<CgroupMount<'_>> {
     let (left, right) = line.split_once(" - ")?;
     let mut right = right.split(' ');
@@ -289,7 +280,8 @@ fn v1_controllers(options: &[&str]) -> Vec<Controller> {
     options.iter().filter_map(|option| v1_controller(option)).collect()
 }
 
-/// What the v2 tree does for us: freezing always; accounting of CPU time comes with its cpu controller.
+/// Maps v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes CPU
+/// accounting.
 fn v2_purposes(offered: &str) -> Vec<Controller> {
     let mut purposes = vec![Controller::Freezer];
     for name in offered.split_whitespace() {

@@ -1,7 +1,8 @@
-//! A container's limits, and the CPU quota of one that runs.
+//! Applies and updates a container's CPU, memory and PID limits.
 //!
-//! The control files are written by `cgroups-rs`, one controller at a time and each on the directory that is given to
-//! it. The crate's own `Cgroup` looks for the hierarchies itself, below the top of each, and drops errors.
+//! Control files are written through individual `cgroups-rs` controllers, each bound to an explicit
+//! directory. That crate's own `Cgroup` type is avoided because it discovers hierarchies itself, resolves
+//! paths from their roots, and swallows errors.
 
 use cgroups_rs::MaxValue;
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
@@ -10,56 +11,56 @@ use serde::{Deserialize, Serialize};
 use super::control::{read_existing, write_existing};
 use super::{Cgroup, CgroupError, Controller, Hierarchy, PIDS, Version};
 
-/// CPU quota period when the specification names none: the kernel's own default.
+/// Default CPU quota period, the same as the kernel's.
 const DEFAULT_PERIOD_US: u64 = 100_000;
 
-/// The weight of a container without one: the kernel's own default.
+/// Default CPU shares, the same as the kernel's.
 const DEFAULT_SHARES: u64 = 1024;
 
-/// How `cgroups-rs` writes that there is no limit.
+/// The value that `cgroups-rs` treats as unlimited.
 const NO_LIMIT: i64 = -1;
 
-/// The kernel takes no smaller quota, microseconds.
+/// Minimum CPU quota that the kernel accepts, in microseconds.
 const QUOTA_MIN_US: u64 = 1_000;
 
-/// The shortest period that [`CpuQuota::of_millis`] chooses, microseconds.
+/// Shortest period that [`CpuQuota::of_millis`] chooses, in microseconds.
 const PERIOD_MIN_US: u64 = 20_000;
 
-/// The kernel takes no longer period, microseconds.
+/// Maximum CPU period that the kernel accepts, in microseconds.
 const PERIOD_MAX_US: u64 = 1_000_000;
 
-/// How a container competes with its siblings for the CPUs.
+/// The CPU scheduling class of a container relative to its sibling cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CpuClass {
-    /// It yields at once, and its CPUs count as free for whoever wakes up. The kernel forgets its weight.
+    /// `cpu.idle`: the container is preempted immediately, and its CPUs count as idle for waking processes.
+    /// The kernel discards its weight.
     Idle,
-    /// It gets CPU time in proportion to so many shares.
+    /// The container gets CPU time in proportion to the given shares.
     Weighted(u64),
 }
 
-/// The limits a container runs under. `None` is no limit, or the kernel's default.
+/// A container's resource limits. `None` means unlimited, or the kernel's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limits {
-    /// Weight against other containers when CPU time is short; 1024 is one CPU requested.
+    /// Relative weight under CPU contention. 1024 corresponds to a request of one CPU.
     pub cpu_shares: Option<u64>,
     /// CPU time per period, microseconds.
     pub cpu_quota_us: Option<u64>,
-    /// The period, microseconds.
+    /// CPU quota period, in microseconds.
     pub cpu_period_us: Option<u64>,
-    /// Above this the kernel reclaims memory, then kills. Bytes.
+    /// Hard memory limit. Above it the kernel reclaims memory, then OOM-kills.
     pub memory_bytes: Option<u64>,
-    /// Below this the kernel takes no memory from the container. Bytes.
+    /// Memory reservation. The kernel does not reclaim from the container while its usage is below this.
     pub memory_reservation_bytes: Option<u64>,
-    /// Most processes and threads at a time.
+    /// Maximum number of processes and threads.
     pub pids: Option<u64>,
 }
 
-/// CPU time that a container may take in each period.
+/// The CPU time that a container may use per period (CFS bandwidth control).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuQuota {
-    /// Microseconds per period; no limit if not set.
+    /// Microseconds of CPU time per period. `None` means unlimited.
     pub quota_us: Option<u64>,
-    /// Microseconds.
     pub period_us: u64,
 }
 
@@ -80,8 +81,8 @@ impl From<&LinuxResources> for Limits {
 }
 
 impl CpuQuota {
-    /// A quota of so many thousandths of one CPU. Its period is as short as the smallest quota allows, so that the
-    /// container never stands still for longer than it must.
+    /// Creates a quota from millicores, using the shortest period that the minimum quota allows, to keep
+    /// throttling pauses short.
     #[must_use]
     pub fn of_millis(cpu_millis: u64) -> Self {
         let quota_us = (cpu_millis * PERIOD_MIN_US / 1000).max(QUOTA_MIN_US);
@@ -89,7 +90,7 @@ impl CpuQuota {
         Self { quota_us: Some(quota_us), period_us }
     }
 
-    /// Thousandths of one CPU; none if there is no limit.
+    /// Returns the quota in millicores, or `None` if unlimited.
     #[must_use]
     pub fn cpu_millis(&self) -> Option<u64> {
         self.quota_us.map(|quota| quota * 1000 / self.period_us.max(1))
@@ -97,11 +98,8 @@ impl CpuQuota {
 }
 
 impl Cgroup {
-    /// Sets those of `limits` that are given and leaves the others as they are. Safe to repeat, also while the
-    /// container runs.
-    ///
-    /// # Errors
-    /// When a control file can't be written, or no hierarchy offers what a limit needs.
+    /// Applies the limits that are set and leaves the others unchanged. Idempotent, and works on a running
+    /// container.
     pub fn apply_limits(&self, limits: &Limits) -> Result<(), CgroupError> {
         if let Some(shares) = limits.cpu_shares {
             self.set_cpu_shares(shares)?;
@@ -124,10 +122,10 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Sets all limits; those that aren't given are those of a new container without any. For a container that runs.
+    /// Replaces all limits of a running container. Unset limits revert to their defaults.
     ///
     /// # Errors
-    /// As [`Cgroup::apply_limits`], and when the container's processes use more memory than they may have from now on.
+    /// Fails if a control file cannot be written, or if current memory usage exceeds the new limit.
     pub fn replace_limits(&self, limits: &Limits) -> Result<(), CgroupError> {
         let memory = self.needed(Controller::Memory)?;
         limits.memory_bytes.map_or(Ok(()), |limit| self.check_uses_at_most(limit))?;
@@ -135,7 +133,7 @@ impl Cgroup {
         let period_us = limits.cpu_period_us.unwrap_or(DEFAULT_PERIOD_US);
         self.set_cpu_quota(CpuQuota { quota_us: limits.cpu_quota_us, period_us })?;
         self.set_memory_max(limits.memory_bytes)?;
-        // What the first interface calls a soft limit, the second one protects.
+        // The reservation is a soft limit on v1 but a protection on v2, so the unset values differ.
         let unreserved = if memory.version == Version::V1 { NO_LIMIT } else { 0 };
         let reservation = limits.memory_reservation_bytes.map_or(unreserved, signed);
         memory.memory().set_soft_limit(reservation).map_err(memory.failed())?;
@@ -144,10 +142,12 @@ impl Cgroup {
         pids.pids().set_pid_max(most).map_err(pids.failed())
     }
 
-    /// Limits all cgroups below this one together. Their use of swap stays as it is. Safe to repeat.
+    /// Sets the aggregate memory and PID limits for all child cgroups, leaving swap limits unchanged.
+    /// Idempotent.
     ///
     /// # Errors
-    /// As [`Cgroup::apply_limits`], and when they use more memory than the limit: on v2, setting it would kill.
+    /// Fails if a control file cannot be written, or if memory usage exceeds the limit, since setting it on
+    /// v2 would OOM-kill.
     pub fn limit_together(&self, memory_bytes: u64, pids: u64) -> Result<(), CgroupError> {
         self.apply_limits(&Limits { pids: Some(pids), ..Limits::default() })?;
         self.check_uses_at_most(memory_bytes)?;
@@ -162,10 +162,8 @@ impl Cgroup {
         }
     }
 
-    /// Sets how the container competes with its siblings for the CPUs. Does nothing before Linux 5.15, or without the cgroup.
-    ///
-    /// # Errors
-    /// When a control file can't be used.
+    /// Sets the container's CPU scheduling class. Does nothing before Linux 5.15 or if the cgroup does not
+    /// exist.
     pub fn set_cpu_class(&self, class: CpuClass) -> Result<(), CgroupError> {
         let file = self.needed(Controller::Cpu)?.dir.join("cpu.idle");
         let (present, wanted) = (read_existing(&file)?, if class == CpuClass::Idle { "1" } else { "0" });
@@ -176,26 +174,20 @@ impl Cgroup {
         }
     }
 
-    /// The CPU quota in force.
-    ///
-    /// # Errors
-    /// When it can't be read, or the node has no CPU controller.
+    /// Reads the current CPU quota.
     pub fn cpu_quota(&self) -> Result<CpuQuota, CgroupError> {
         let hierarchy = self.needed(Controller::Cpu)?;
         let cpu = hierarchy.cpu();
-        // No quota is -1.
+        // -1 means unlimited.
         let quota_us = u64::try_from(cpu.cfs_quota().map_err(hierarchy.failed())?).ok();
         Ok(CpuQuota { quota_us, period_us: cpu.cfs_period().map_err(hierarchy.failed())? })
     }
 
-    /// Sets the CPU quota, also while the container runs.
-    ///
-    /// # Errors
-    /// When it can't be written, or the node has no CPU controller.
+    /// Sets the CPU quota. Works on a running container.
     pub fn set_cpu_quota(&self, quota: CpuQuota) -> Result<(), CgroupError> {
         let hierarchy = self.needed(Controller::Cpu)?;
         let cpu = hierarchy.cpu();
-        // On v1 quota and period are checked against the parent's one by one, so there is no quota while the period
+        // On v1, each write is validated against the parent cgroup, so lift the quota while the period
         // changes.
         cpu.set_cfs_quota(-1)
             .and_then(|()| cpu.set_cfs_period(quota.period_us))
@@ -212,12 +204,12 @@ impl Cgroup {
         hierarchy.cpu().set_shares(value).map_err(hierarchy.failed())
     }
 
-    /// Limits memory, and memory with swap together to the same amount, so that a limit means what it says on a node
-    /// with swap. A kernel without swap accounting has no file for the latter.
+    /// Sets the memory limit and the same limit for memory plus swap, so that swap cannot extend it. The swap
+    /// limit is skipped on kernels without swap accounting.
     fn set_memory_max(&self, bytes: Option<u64>) -> Result<(), CgroupError> {
         let hierarchy = self.needed(Controller::Memory)?;
         let memory = hierarchy.memory();
-        // v1 limits the sum of both, v2 swap alone.
+        // v1 limits memory plus swap. v2 limits swap alone.
         let (swap_file, swap_max) = match hierarchy.version {
             Version::V1 => ("memory.memsw.limit_in_bytes", bytes.map_or(NO_LIMIT, signed)),
             Version::V2 => ("memory.swap.max", if bytes.is_some() { 0 } else { NO_LIMIT }),
@@ -226,7 +218,7 @@ impl Cgroup {
         if !hierarchy.dir.join(swap_file).exists() {
             return memory.set_limit(bytes).map_err(hierarchy.failed());
         }
-        // The sum may never be below the limit, so it is lifted before the limit is raised.
+        // Memory plus swap must never be below the memory limit, so lift it first.
         memory
             .set_memswap_limit(NO_LIMIT)
             .and_then(|()| memory.set_limit(bytes))
@@ -243,7 +235,8 @@ fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// v1 shares (2..=262144, 1024 is usual) as a v2 weight (1..=10000), linear as the container world does it.
+/// Converts v1 CPU shares (2..=262144, default 1024) to a v2 weight (1..=10000) with the conventional linear
+/// mapping.
 fn weight_of_shares(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
@@ -256,7 +249,8 @@ mod tests {
 
     use super::*;
 
-    /// A cgroup of one hierarchy whose control files are ordinary ones: on a machine there is one version of each.
+    /// Creates a fake single-hierarchy cgroup from regular files, so both cgroup versions can be tested on
+    /// any machine.
     fn cgroup(dir: &Path, version: Version, files: &[(&str, &str)]) -> Cgroup {
         files.iter().for_each(|(file, text)| fs::write(dir.join(file), text).expect("write"));
         let controllers = vec![Controller::Cpu, Controller::Memory, Controller::Pids];
@@ -291,7 +285,7 @@ mod tests {
             let quota = CpuQuota { quota_us: Some(50_000), period_us: 100_000 };
             assert_eq!(cgroup.cpu_quota().expect("quota"), quota);
             let free = CpuQuota { quota_us: None, ..quota };
-            cgroup.set_cpu_quota(free).expect("lift it");
+            cgroup.set_cpu_quota(free).expect("remove the quota");
             assert_eq!(cgroup.cpu_quota().expect("quota"), free);
         };
         check(
@@ -332,12 +326,12 @@ mod tests {
                 assert_eq!(written.get(*file).map(String::as_str), Some(*text), "{file}");
             }
             let tight = Limits { memory_bytes: Some(1 << 20), ..Limits::default() };
-            let error = cgroup.replace_limits(&tight).expect_err("it uses more");
+            let error = cgroup.replace_limits(&tight).expect_err("usage exceeds the limit");
             assert_eq!(
                 error.to_string(),
                 "the container uses 2 MiB of memory, more than the new limit of 1 MiB"
             );
-            assert_eq!(files(dir.path()), written, "nothing has changed");
+            assert_eq!(files(dir.path()), written, "a rejected update must not change any file");
         };
         check(
             Version::V1,
@@ -382,7 +376,7 @@ mod tests {
         let cgroup = cgroup(&dir.path().join("gone"), Version::V1, &[]);
         let error = cgroup.apply_limits(&Limits { pids: Some(5), ..Limits::default() }).expect_err("gone");
         let path = dir.path().join("gone/pids.max");
-        let expected = format!("write {}: No such file or directory (os error 2)", path.display());
+        let expected = format!("failed to write {}: No such file or directory (os error 2)", path.display());
         assert_eq!(container_checkpoint::chain(&error), expected);
     }
 

@@ -1,7 +1,7 @@
-//! What a container uses, read from its cgroup.
+//! Reads a container's resource usage from its cgroup.
 //!
-//! The files are taken apart by the parsers of `cgroups-rs`. What the crate offers beyond them (`memory_stat`, `blkio`)
-//! panics on a cgroup that has just gone and on large device numbers, and knows no pressure.
+//! Only the file parsers of `cgroups-rs` are used. Its higher-level APIs (`memory_stat`, `blkio`) panic on a
+//! removed cgroup and on large device numbers, and don't support PSI.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,56 +12,50 @@ use cgroups_rs::{flat_keyed_to_hashmap, nested_keyed_to_hashmap};
 use super::control::{is_gone, read_existing};
 use super::{Cgroup, CgroupError, Controller, Hierarchy, Version, system_error};
 
-/// What a container uses at one moment. A number is zero, and a part `None`, where the node doesn't account for it.
+/// A snapshot of a container's resource usage. Values that the node does not account for are zero or `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
-    /// CPU time since the cgroup was made, microseconds. All CPUs together.
+    /// Cumulative CPU time across all CPUs, in microseconds.
     pub cpu_us: u64,
-    /// Time in which the CPU quota held the container back, microseconds since the cgroup was made.
+    /// Cumulative time throttled by the CPU quota, in microseconds.
     pub throttled_us: u64,
-    /// Memory charged, page cache included. Bytes.
+    /// Memory charged to the cgroup, including page cache.
     pub memory_bytes: u64,
-    /// Memory that can't be reclaimed at once: what is charged without inactive page cache. Bytes.
+    /// Charged memory minus inactive page cache.
     pub working_set_bytes: u64,
-    /// Memory that the kernel can only free by killing: what is charged without any page cache. Bytes.
+    /// Charged memory minus all page cache. The kernel can free it only by killing processes.
     pub unreclaimable_bytes: u64,
-    /// Processes and threads.
+    /// Number of processes and threads.
     pub pids: u64,
-    /// Processes the kernel killed because the memory limit was reached.
+    /// Number of processes killed by the OOM killer.
     pub oom_kills: u64,
-    /// Transfers from and to disks. `None` without the v2 controller `io`. The v1 controller `blkio` counts nothing
-    /// (Linux 6.18).
+    /// Disk I/O. `None` without the v2 `io` controller, because v1 `blkio` counts nothing (as of Linux 6.18).
     pub io: Option<Io>,
-    /// Time spent waiting. `None` where no v2 hierarchy is mounted, or the kernel accounts for no pressure.
+    /// Pressure stall information (PSI). `None` if no v2 hierarchy is mounted or the kernel has PSI disabled.
     pub pressure: Option<Pressure>,
 }
 
-/// What went from and to disks since the cgroup was made.
+/// Cumulative disk I/O of a cgroup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Io {
-    /// Bytes read.
     pub read_bytes: u64,
-    /// Bytes written.
     pub written_bytes: u64,
 }
 
-/// Time in which at least one process of the container waited for something that was short, microseconds since the
-/// cgroup was made (the kernel's `Documentation/accounting/psi.rst`, "some").
+/// Cumulative time, in microseconds, during which at least one of the container's processes stalled on a
+/// resource (PSI "some", see `Documentation/accounting/psi.rst`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pressure {
-    /// For a CPU.
+    /// Time stalled waiting for a CPU.
     pub cpu_us: u64,
-    /// For memory: reclaim, swapping, refaults.
+    /// Time stalled on memory: reclaim, swapping, refaults.
     pub memory_us: u64,
-    /// For a disk.
+    /// Time stalled on disk I/O.
     pub io_us: u64,
 }
 
 impl Cgroup {
-    /// Reads the present usage. A cgroup that is gone uses nothing.
-    ///
-    /// # Errors
-    /// When a file exists and can't be read.
+    /// Reads the cgroup's current usage. A removed cgroup reports zeros.
     pub fn usage(&self) -> Result<Usage, CgroupError> {
         let mut usage =
             Usage { oom_kills: self.oom_kills()?, pressure: self.pressure()?, ..Usage::default() };
@@ -84,10 +78,7 @@ impl Cgroup {
         Ok(usage)
     }
 
-    /// How many processes the kernel killed because the memory limit was reached.
-    ///
-    /// # Errors
-    /// When the file exists and can't be read.
+    /// Returns the number of processes in the cgroup killed by the OOM killer.
     pub fn oom_kills(&self) -> Result<u64, CgroupError> {
         let Some(hierarchy) = self.hierarchy(Controller::Memory) else { return Ok(0) };
         let file = match hierarchy.version {
@@ -97,18 +88,17 @@ impl Cgroup {
         keyed(&hierarchy.dir, file, "oom_kill")
     }
 
-    /// Whether the container has come up against its own memory limit. If not, an OOM kill was for the node's.
-    ///
-    /// # Errors
-    /// When a file exists and can't be read.
+    /// Whether the container has hit its own memory limit. If not, any OOM kill was caused by the node's
+    /// limit.
     pub fn has_reached_memory_limit(&self) -> Result<bool, CgroupError> {
-        /// The kernel charges in batches, and gives up on an allocation that is larger than what is left.
+        /// Tolerance below the limit: the kernel charges in batches and fails an allocation that exceeds the
+        /// remainder.
         const SLACK_BYTES: u64 = 2 << 20;
         let Some(Hierarchy { version, dir, .. }) = self.hierarchy(Controller::Memory) else {
             return Ok(false);
         };
         Ok(match version {
-            // v1 doesn't count whose limit caused a kill. Its peak includes page cache.
+            // v1 does not record whose limit caused a kill. Its peak usage includes page cache.
             Version::V1 => {
                 number(dir, "memory.max_usage_in_bytes")? + SLACK_BYTES
                     >= number(dir, "memory.limit_in_bytes")?
@@ -117,7 +107,7 @@ impl Cgroup {
         })
     }
 
-    /// Reads the pressure files. The v2 tree has them even where v1 has all controllers.
+    /// Reads the PSI files, which the v2 hierarchy provides even if all controllers are on v1.
     fn pressure(&self) -> Result<Option<Pressure>, CgroupError> {
         let Some(tree) = self.hierarchies.iter().find(|hierarchy| hierarchy.version == Version::V2) else {
             return Ok(None);
@@ -146,7 +136,7 @@ fn cpu_us(hierarchy: &Hierarchy) -> Result<u64, CgroupError> {
     }
 }
 
-/// Charged; without inactive page cache; without any page cache.
+/// Returns `[charged, working set, unreclaimable]` memory in bytes.
 fn memory_bytes(hierarchy: &Hierarchy) -> Result<[u64; 3], CgroupError> {
     let (file, prefix) = match hierarchy.version {
         Version::V1 => ("memory.usage_in_bytes", "total_"),
@@ -158,7 +148,7 @@ fn memory_bytes(hierarchy: &Hierarchy) -> Result<[u64; 3], CgroupError> {
     Ok([charged, working_set, working_set.saturating_sub(value(&stat, &format!("{prefix}active_file")))])
 }
 
-/// The sum of all devices; `None` if the controller wasn't handed down to this cgroup.
+/// Sums I/O over all devices. `None` if the io controller is not delegated to this cgroup.
 fn io(hierarchy: &Hierarchy) -> Result<Option<Io>, CgroupError> {
     if !hierarchy.dir.join("io.stat").exists() {
         return Ok(None);
@@ -168,17 +158,17 @@ fn io(hierarchy: &Hierarchy) -> Result<Option<Io>, CgroupError> {
     Ok(Some(Io { read_bytes: sum("rbytes"), written_bytes: sum("wbytes") }))
 }
 
-/// The number behind `key` in a file of `key number` lines.
+/// Reads the value of `key` from a flat-keyed cgroup file (`key value` lines).
 fn keyed(dir: &Path, file: &str, key: &str) -> Result<u64, CgroupError> {
     Ok(value(&parsed(dir, file, flat_keyed_to_hashmap)?, key))
 }
 
-/// The numbers in a file of `key name=number name=number` lines.
+/// Reads a nested-keyed cgroup file (`key name=value name=value` lines).
 fn nested(dir: &Path, file: &str) -> Result<HashMap<String, HashMap<String, i64>>, CgroupError> {
     parsed(dir, file, nested_keyed_to_hashmap)
 }
 
-/// What a parser makes of a file; nothing if there is none (or its cgroup is gone).
+/// Reads a cgroup file with `parse`. Returns the default value if the file or its cgroup does not exist.
 fn parsed<T: Default>(
     dir: &Path,
     file: &str,
@@ -195,7 +185,7 @@ fn value(numbers: &HashMap<String, i64>, key: &str) -> u64 {
     numbers.get(key).and_then(|number| u64::try_from(*number).ok()).unwrap_or(0)
 }
 
-/// The number that is all of a file.
+/// Reads a cgroup file that contains a single number.
 fn number(dir: &Path, file: &str) -> Result<u64, CgroupError> {
     Ok(read_existing(&dir.join(file))?.trim().parse().unwrap_or(0))
 }
@@ -214,7 +204,7 @@ mod tests {
         let hierarchy =
             Hierarchy { version: Version::V2, controllers, mount_point: place.clone(), dir: place };
         assert_eq!(io(&hierarchy).expect("read"), None);
-        // The kernel leaves devices without numbers on the line of the next one.
+        // The kernel prints a device without statistics on the same line as the next device.
         let text = "7:1 8:0 rbytes=4096 wbytes=512 rios=1 wios=1 dbytes=0 dios=0\n259:70000 rbytes=1 wbytes=0 rios=1\n";
         fs::write(dir.path().join("io.stat"), text).expect("write");
         let expected = Io { read_bytes: 4097, written_bytes: 512 };

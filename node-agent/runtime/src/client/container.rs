@@ -1,4 +1,4 @@
-//! One container, as its agent sees it. Each method is a request to the container's shim.
+//! The agent's handle to one container. Each method sends a request to the container's shim.
 
 use crate::protocol::{Refusal, Reply, Request, RequestError};
 use std::io;
@@ -17,10 +17,11 @@ use crate::state::{Hook, Phase, State};
 use super::events::Events;
 use crate::pidfd::Process;
 
-/// How long a shim may take to answer. Its slowest work, to freeze a container, ends after 5 s.
+/// Timeout for a shim's reply. The slowest request, a freeze, times out after 5 s.
 const SHIM_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A container with a shim. Every request makes its own connection, so any thread may use this.
+/// A handle to a container's shim. Each request opens its own connection, so the handle can be shared between
+/// threads.
 #[derive(Debug, Clone)]
 pub struct Container {
     instance: InstanceId,
@@ -28,12 +29,12 @@ pub struct Container {
     run_dir: PathBuf,
 }
 
-/// The streams of a container's first process. Neither descriptor blocks.
+/// The stdio streams of a container's init process. Both descriptors are non-blocking.
 #[derive(Debug)]
 pub struct Attachment {
-    /// Each read gives one packet for [`crate::Heard::parse`].
+    /// The container's output. Each read returns one packet for [`crate::Heard::parse`].
     pub output: OwnedFd,
-    /// The master of the container's terminal, or the pipe to its standard input. Only the shim may read from it.
+    /// The container's PTY master, or the pipe to its stdin. Only the shim may read from this descriptor.
     pub input: Option<OwnedFd>,
 }
 
@@ -42,42 +43,35 @@ impl Container {
         Self { instance, dir: dir.to_owned(), run_dir: run_dir.to_owned() }
     }
 
-    /// The container's id.
     #[must_use]
     pub fn instance(&self) -> &InstanceId {
         &self.instance
     }
 
-    /// Asks the shim for the state.
+    /// Queries the shim for the container's state.
     ///
     /// # Errors
-    /// When the shim is gone ([`RequestError::Connect`]) or doesn't answer ([`RequestError::Talk`]).
+    /// Fails if the shim has exited ([`RequestError::Connect`]) or does not respond ([`RequestError::Talk`]).
     pub fn status(&self) -> Result<State, RequestError> {
         self.request(&Request::Status)
     }
 
-    /// The container's first process. `None` before it exists and after its end.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
+    /// Opens the container's init process. `None` if it does not exist yet or has exited.
     pub fn init(&self) -> Result<Option<Process>, RequestError> {
         let init = self.status()?.init;
         init.map_or(Ok(None), Process::open).map_err(|cause| self.talk(cause))
     }
 
-    /// The shim's own process, for example to wait for its end.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
+    /// Opens the shim process, for example to wait for it to exit.
     pub fn shim(&self) -> Result<Option<Process>, RequestError> {
         Process::open(self.status()?.shim).map_err(|cause| self.talk(cause))
     }
 
-    /// Runs the container's program. Returns when the kernel has executed it.
+    /// Starts the container's command and returns once `execve` has succeeded.
     ///
     /// # Errors
-    /// As [`Container::status`]. With [`Refusal::Program`] the program can't be executed, and the container has exited
-    /// with the code in that error.
+    /// [`Refusal::Program`] means that the command could not be executed, and the container has exited with
+    /// the code in that error.
     pub fn start(&self) -> Result<State, RequestError> {
         self.request(&Request::Start)
     }
@@ -85,141 +79,125 @@ impl Container {
     /// Sends a signal to the container's init.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when the container has no process.
+    /// The shim rejects the request if the container has no process.
     pub fn signal(&self, signal: i32) -> Result<State, RequestError> {
         self.request(&Request::Signal { signal })
     }
 
-    /// Kills every process of the container. Watch [`Container::events`] for the exit.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
+    /// Kills all processes in the container. Watch [`Container::events`] for the exit.
     pub fn kill_all(&self) -> Result<State, RequestError> {
         self.request(&Request::KillAll)
     }
 
-    /// Leaves the freezer to the caller until [`Container::resume`]. Until then the shim freezes the container when its
-    /// lease runs out, but thaws it for no lease. Also a later agent can end this. Call it before a dump.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
+    /// Hands control of the freezer to the caller until [`Container::resume`], which a restarted agent may
+    /// also call. Meanwhile the shim still freezes the container on lease expiry, but does not thaw it on
+    /// renewal. Call this before a dump.
     pub fn hold(&self) -> Result<State, RequestError> {
         self.request(&Request::Hold)
     }
 
-    /// Freezes the container until [`Container::resume`], whatever becomes of its lease and of this agent. Returns when
-    /// the container is frozen.
+    /// Freezes the container until [`Container::resume`], regardless of lease renewals or agent restarts.
+    /// Returns once the container is frozen.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when the container doesn't freeze within 5 s.
+    /// The shim rejects the request if the container does not freeze within 5 s.
     pub fn pause(&self) -> Result<State, RequestError> {
         self.request(&Request::Pause)
     }
 
-    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease has run out.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
+    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease has
+    /// expired.
     pub fn resume(&self) -> Result<State, RequestError> {
         self.request(&Request::Resume)
     }
 
-    /// Writes all that a frozen container has said into its directory `logs`. The directory can then be copied: the log
-    /// goes on in it when the container is resumed, or in the copy when it is restored there. Call this after
+    /// Flushes all pending output of a frozen container to its `logs` directory, so the directory can be
+    /// copied. Logging continues there on resume, or in the copy on restore. Call this after
     /// [`Container::hold`] and a freeze.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when the log can't be written, or without [`Container::hold`].
+    /// The shim rejects the request if the log cannot be written, or [`Container::hold`] was not called.
     pub fn put_output_aside(&self) -> Result<State, RequestError> {
         self.request(&Request::PutAside)
     }
 
-    /// Lets the container run until `until_ms` by [`dray_linux::clock::boot_ms`]. The shim freezes it then, unless it has got
-    /// another lease. With `None` the container may run for ever.
+    /// Sets the container's lease to expire at `until_ms` on the [`crate::boot_ms`] clock. The shim freezes
+    /// the container at that time unless the lease is renewed. `None` means no expiry.
     ///
-    /// The lease is a moment and no length of time, because a caller or a shim that is slow must not make it longer.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
+    /// The lease is an absolute deadline rather than a duration, so a slow caller or shim cannot extend it.
     pub fn lease(&self, until_ms: Option<u64>) -> Result<State, RequestError> {
         self.request(&Request::Lease { until_ms })
     }
 
-    /// Begins a restore and returns at once. [`Container::events`] tells of its hooks and its end.
+    /// Starts a restore and returns immediately. [`Container::events`] reports its hooks and its result.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses unless [`super::Runtime::prepare_restore`] has made it.
+    /// The shim rejects the request unless the container was created by [`super::Runtime::prepare_restore`].
     pub fn restore(&self) -> Result<State, RequestError> {
         self.request(&Request::Restore)
     }
 
-    /// Begins a restore as [`Container::restore`] does, with memory that CRIU's images lack. The container may run
-    /// before it has all of that memory. Meanwhile [`State::filling`] is set; [`crate::Event::Filled`] tells of the
-    /// end.
-    ///
-    /// # Errors
-    /// As [`Container::restore`].
+    /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images. The
+    /// container may run before all pages are loaded. [`State::filling`] is set until
+    /// [`crate::Event::Filled`] reports completion.
     pub fn restore_with(&self, memory: SealedStore) -> Result<State, RequestError> {
         let fds = memory.into_fds();
         let fds: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
         self.request_with(&Request::Restore, &fds)
     }
 
-    /// Offers to bring memory that the store of [`Container::restore_with`] lacks. The container's pager asks for it on
-    /// the line that is returned. An earlier line is closed.
+    /// Opens a connection on which the container's pager requests pages missing from the store passed to
+    /// [`Container::restore_with`]. Closes any previous connection.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when the container lacks no memory.
+    /// The shim rejects the request if the container has no missing pages.
     pub fn supply(&self) -> Result<Line, RequestError> {
         let (channel, ..) = self.exchange(&Request::Supply, &[])?;
         Ok(Line::new(channel.into_fd()))
     }
 
-    /// Answers the hook in which CRIU waits. With `proceed` the restore goes on, else it ends and nothing is left of
-    /// it.
+    /// Replies to the hook at which CRIU is waiting. If `proceed` is set the restore continues, otherwise it
+    /// is aborted and cleaned up.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses when CRIU doesn't wait in `hook`.
+    /// The shim rejects the request if CRIU is not waiting at `hook`.
     pub fn answer(&self, hook: Hook, proceed: bool) -> Result<State, RequestError> {
         self.request(&Request::Answer { hook, proceed })
     }
 
-    /// Ends the shim, and keeps the container's record and logs.
+    /// Shuts down the shim, keeping the container's persisted state and logs.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses while the container has a process.
+    /// The shim rejects the request while the container has a process.
     pub fn release(&self) -> Result<State, RequestError> {
         self.request(&Request::Shutdown)
     }
 
-    /// Opens a stream of what happens to the container. It begins with the present state.
-    ///
-    /// # Errors
-    /// As [`Container::status`].
+    /// Subscribes to the container's events. The first event is the current state.
     pub fn events(&self) -> Result<Events, RequestError> {
         let channel = self.connect()?;
         channel.send(&Request::Subscribe).map_err(|cause| self.talk(cause))?;
         Ok(Events::new(channel))
     }
 
-    /// Attaches to the container's first process.
+    /// Attaches to the stdio of the container's init process.
     ///
     /// # Errors
-    /// As [`Container::status`]. The shim refuses unless the container runs.
+    /// The shim rejects the request unless the container is running.
     pub fn attach(&self) -> Result<Attachment, RequestError> {
         let (channel, _, mut fds) = self.exchange(&Request::Attach, &[])?;
         rustix::io::ioctl_fionbio(&channel, true).map_err(|errno| self.talk(errno.into()))?;
         Ok(Attachment { output: channel.into_fd(), input: fds.pop() })
     }
 
-    /// Runs another command in the container.
+    /// Executes a command in the running container.
     ///
     /// # Errors
-    /// When the container doesn't run, or the command can't be executed.
+    /// Fails if the container is not running or the command cannot be executed.
     pub fn exec(&self, runtime: &super::Runtime, request: &ExecRequest) -> Result<Exec, ExecError> {
         let state = self.status()?;
         let Some(init) = state.init.filter(|_| state.phase == Phase::Running) else {
-            let reason = "the container isn't running".to_owned();
+            let reason = "the container is not running".to_owned();
             return Err(Refusal::Phase { request: "exec".to_owned(), reason }.into());
         };
         let job = Job { instance_dir: self.dir.clone(), init, request: request.clone() };
@@ -252,8 +230,8 @@ impl Container {
         }
     }
 
-    /// Connects to the shim. Only a socket that is gone, or at which nobody listens, means that the shim is gone. Any
-    /// other error may come from a slow shim, or from this process, for example when it has no descriptor left.
+    /// Connects to the shim. Only a missing socket or a refused connection means that the shim has exited.
+    /// Other errors may be caused by a slow shim or by this process, such as running out of descriptors.
     fn connect(&self) -> Result<Channel, RequestError> {
         Channel::connect(&self.run_dir, SHIM_ANSWER_TIMEOUT).map_err(|cause| match cause.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {

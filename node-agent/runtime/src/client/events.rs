@@ -1,4 +1,4 @@
-//! A stream of what happens to one container.
+//! Subscription to a container's lifecycle events.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
@@ -9,8 +9,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use crate::channel::Channel;
 use crate::protocol::Event;
 
-/// What happens to a container, its present state first. The descriptor is readable when [`Events::next`] won't block,
-/// so an asynchronous caller can wait for it.
+/// A stream of container events, starting with the current state. The descriptor is readable when
+/// [`Events::next`] won't block, so async callers can poll it.
 #[derive(Debug)]
 pub struct Events {
     channel: Channel,
@@ -33,19 +33,13 @@ impl Events {
         Self { channel }
     }
 
-    /// Waits for the next event. `None` when the shim has ended.
-    ///
-    /// # Errors
-    /// When the connection breaks.
-    #[expect(clippy::should_implement_trait, reason = "it fails and blocks, an iterator's next does neither")]
+    /// Waits for the next event. Returns `None` once the shim has exited.
+    #[expect(clippy::should_implement_trait, reason = "unlike Iterator::next, this blocks and can fail")]
     pub fn next(&mut self) -> io::Result<Option<Event>> {
         self.channel.receive()
     }
 
-    /// Waits for the next event as [`Events::next`] does, and fails with `TimedOut` after `timeout`.
-    ///
-    /// # Errors
-    /// When the connection breaks, or nothing happens in time.
+    /// Like [`Events::next`], but fails with `TimedOut` after `timeout`.
     pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
         let deadline = Instant::now() + timeout;
         loop {

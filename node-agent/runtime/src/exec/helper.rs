@@ -1,6 +1,7 @@
-//! The helper process of an exec: forks the command into the container, and waits for it.
+//! The exec helper process, which forks the command into the container and waits for it.
 //!
-//! The helper stays outside, but for the pid namespace of its children.
+//! The helper itself stays outside the container. Only its children are created in the container's PID
+//! namespace.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -32,19 +33,19 @@ use crate::sys::{
 use crate::terminal::open_terminal;
 use container_checkpoint::{Freezer, chain};
 
-/// How long a killed command may take to end.
+/// Timeout for a killed command to exit.
 const KILL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
-/// Why the command can't be run.
+/// An error in the exec helper that prevents the command from running.
 #[derive(Debug, Error)]
 enum HelperError {
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
         cause: io::Error,
     },
-    #[error("the container isn't running")]
+    #[error("the container is not running")]
     NotRunning,
     #[error("the container is frozen")]
     Frozen,
@@ -77,7 +78,7 @@ impl From<HelperError> for Refusal {
     }
 }
 
-/// Runs the helper: standard input is the socket to the caller.
+/// Entry point of the exec helper. Its stdin is the control socket to the caller.
 pub(crate) fn run() -> ExitCode {
     let Ok(control) = take_stdin().map(Channel::new) else { return ExitCode::FAILURE };
     let (job, fds) = match control.receive_with::<Order>() {
@@ -88,67 +89,70 @@ pub(crate) fn run() -> ExitCode {
         Ok(command) => attend(&command, &control),
         Err(error) => Some(Notice::Failed { refusal: error.into() }),
     };
-    // A caller that is gone needs no answer.
+    // Ignore send errors: the caller may have disconnected.
     let _told = notice.map(|notice| control.send(&notice));
     ExitCode::SUCCESS
 }
 
-/// What the command's process tells the helper.
+/// A message from the forked child to the exec helper.
 #[derive(Debug, Serialize, Deserialize)]
 enum Progress {
-    /// Its terminal's master comes with it.
+    /// Carries the PTY master.
     Terminal,
-    /// It can't become the command.
+    /// The child failed to execute the command.
     Failed { refusal: Refusal },
 }
 
-/// The command's process, which leads a session of its own.
+/// The running command, which is a session leader.
 struct Command {
     pid: Pid,
     fd: OwnedFd,
 }
 
-/// A process on its way to become the command.
+/// Everything needed to fork and execute the command.
 struct Birth<'a> {
     bundle: Bundle,
     init: Process,
     request: &'a ExecRequest,
-    /// The command's ends of its pipes, unless it wants a terminal.
+    /// The command's ends of its stdio pipes. Empty if it uses a terminal.
     pipes: Vec<OwnedFd>,
 }
 
 fn start(job: &Job, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Command, HelperError> {
-    // Inherited by the command's process: in the container, but still made of the node's memory.
-    set_dumpable(false).map_err(|errno| step("hide from the container")(errno.into()))?;
+    // The child inherits this flag. Until it execs, it runs in the container with a copy of the helper's host
+    // memory.
+    set_dumpable(false).map_err(|errno| step("make the exec helper non-dumpable")(errno.into()))?;
     let mut bundle = read_bundle(&job.instance_dir).ok_or(HelperError::NotRunning)?;
-    // Inherited, too: a command must not outrank its container before the OOM killer. Lowering the value may not be allowed.
+    // Also inherited: the command must not be better protected from the OOM killer than its container.
+    // Lowering the score may not be permitted.
     let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
     let _set_or_not_allowed = std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
-    bundle.load_secret_env().map_err(step("read the secret variables"))?;
-    let init = Process::open(job.init).map_err(step("open the container's init"))?;
+    bundle.load_secret_env().map_err(step("read the secret environment variables"))?;
+    let init = Process::open(job.init).map_err(step("open the container's init process"))?;
     let init = init.ok_or(HelperError::NotRunning)?;
     if bundle.cgroup.is_frozen()? {
-        // What is born there would not even begin.
+        // A process cloned into a frozen cgroup would never start.
         return Err(HelperError::Frozen);
     }
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
     let _entrance =
         freezer.as_ref().map(Freezer::open_entrance).transpose().map_err(|_| HelperError::Frozen)?;
     let entry = bundle.cgroup.open_entry()?;
-    // Only what is forked from here on is in it. The other namespaces are for the command alone to enter.
+    // Affects only children forked from now on. The child joins the other namespaces itself.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID)
-        .map_err(|errno| step("enter the container's pid namespace")(errno.into()))?;
+        .map_err(|errno| step("enter the container's PID namespace")(errno.into()))?;
     let (command, master) = Birth { bundle, init, request: &job.request, pipes }.give(entry, control)?;
     let master: Vec<BorrowedFd<'_>> = master.iter().map(AsFd::as_fd).collect();
-    control.send_with(&Notice::Started, &master).map_err(step("tell the caller"))?;
+    control.send_with(&Notice::Started, &master).map_err(step("notify the caller"))?;
     Ok(command)
 }
 
 impl Birth<'_> {
-    /// Forks the command's process, and returns when it has executed its program: the process, and its terminal's master.
+    /// Forks the child and waits until it has executed the command. Returns the process and its PTY master,
+    /// if any.
     fn give(self, entry: Entry, control: &Channel) -> Result<(Command, Option<OwnedFd>), HelperError> {
         let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-        let (ours, theirs) = pair.map_err(|errno| step("make a socket pair")(errno.into()))?;
+        let (ours, theirs) = pair.map_err(|errno| step("create a socket pair")(errno.into()))?;
         let options = CloneOptions { namespaces: 0, cgroup: entry.birthplace() };
         match clone3(&options).map_err(step("fork"))? {
             Forked::Child => {
@@ -167,7 +171,7 @@ impl Birth<'_> {
         }
     }
 
-    /// Becomes the command; returns only why not.
+    /// Executes the command in the current process. Returns only on failure.
     fn become_command(&self, entry: Entry, channel: &Channel) -> HelperError {
         match self.prepare(entry, channel) {
             Ok(program) => program.execute().into(),
@@ -176,13 +180,13 @@ impl Birth<'_> {
     }
 
     fn prepare(&self, entry: Entry, channel: &Channel) -> Result<Program, HelperError> {
-        // Nothing of the container's own choosing is done before it counts against the container's limits.
+        // Join the cgroup first, so that all work the container can influence counts against its limits.
         entry.pass()?;
         self.enter().map_err(step("enter the container's namespaces"))?;
         let needed: Vec<BorrowedFd<'_>> =
             [channel.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd)).collect();
-        close_all_but(&needed).map_err(step("close what the exec helper has open"))?;
-        self.connect_stdio(channel).map_err(step("connect standard input and output"))?;
+        close_all_but(&needed).map_err(step("close inherited file descriptors"))?;
+        self.connect_stdio(channel).map_err(step("set up stdio"))?;
         let process = process_of(&self.bundle, self.request).ok_or(HelperError::NotRunning)?;
         let user = self.request.user.as_deref().or(self.bundle.user.as_deref());
         let seccomp = self.bundle.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
@@ -204,7 +208,7 @@ impl Birth<'_> {
         setgroups(&[])?;
         setresgid(Gid::from_raw(0), Gid::from_raw(0), Gid::from_raw(0))?;
         setresuid(Uid::from_raw(0), Uid::from_raw(0), Uid::from_raw(0))?;
-        // A change of user forgets this.
+        // Changing credentials clears the parent-death signal.
         set_pdeathsig(Signal::SIGKILL)?;
         setsid()?;
         Ok(())
@@ -230,8 +234,8 @@ fn connect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()
     Ok(dup2_stderr(stderr)?)
 }
 
-/// Hears from the command's process until it has executed its program, which closes the channel. The container can stop the
-/// process before that. So this is also over when the caller hangs up.
+/// Reads the child's messages until it execs, which closes the channel. Also returns if the caller
+/// disconnects, because the container can SIGSTOP the child before the exec.
 fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperError> {
     let mut master = None;
     loop {
@@ -243,7 +247,7 @@ fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperE
         if !fds[1].revents().is_empty() {
             return Err(step("start the command")(io::ErrorKind::ConnectionAborted.into()));
         }
-        match channel.receive_with::<Progress>().map_err(step("hear from the command"))? {
+        match channel.receive_with::<Progress>().map_err(step("read the command's startup status"))? {
             (Some(Progress::Terminal), fds) => master = fds.into_iter().next(),
             (Some(Progress::Failed { refusal }), _) => return Err(refusal.into()),
             (None, _) => return Ok(master),
@@ -251,7 +255,7 @@ fn hear(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, HelperE
     }
 }
 
-/// The container's own process with the request's differences.
+/// Returns the container's process spec with the exec request's overrides applied.
 fn process_of(bundle: &Bundle, request: &ExecRequest) -> Option<oci_spec::runtime::Process> {
     let mut process = bundle.spec.process().clone()?;
     process.set_args(Some(request.args.clone()));
@@ -263,7 +267,7 @@ fn process_of(bundle: &Bundle, request: &ExecRequest) -> Option<oci_spec::runtim
     Some(process)
 }
 
-/// Waits for the command's end, or for the caller's. `None` when nobody is left to be told.
+/// Forwards signals until the command exits. If the caller disconnects, kills the command and returns `None`.
 fn attend(command: &Command, control: &Channel) -> Option<Notice> {
     loop {
         let mut fds = [PollFd::new(&command.fd, PollFlags::IN), PollFd::new(control, PollFlags::IN)];
@@ -279,7 +283,7 @@ fn attend(command: &Command, control: &Channel) -> Option<Notice> {
         }
         match control.receive::<Order>() {
             Ok(Some(Order::Signal { signal })) => {
-                // A command that has just ended needs no signal, and one that doesn't exist does nothing.
+                // Ignore errors: the command may have just exited, or the signal number may be invalid.
                 let _gone = send_signal(command.fd.as_fd(), signal);
             }
             Ok(Some(Order::Run { .. }) | None) | Err(_) => {
@@ -290,10 +294,10 @@ fn attend(command: &Command, control: &Channel) -> Option<Notice> {
     }
 }
 
-/// Kills the command with what it has started, and waits for its end: whoever has hung up may want to save the container, where
-/// nothing of the command may be left. In a frozen container it ends later, and nobody waits for that.
+/// Kills the command's process group and waits for the command to exit, because the caller may checkpoint the
+/// container next. In a frozen container the command exits later, and the wait times out.
 fn kill(command: &Command) {
-    // The first one finds nothing if the command doesn't lead its group yet.
+    // `killpg` finds nothing if the command is not a process group leader yet.
     let _gone = killpg(command.pid, Signal::SIGKILL);
     let _gone = send_signal(command.fd.as_fd(), libc::SIGKILL);
     let ended = poll(&mut [PollFd::new(&command.fd, PollFlags::IN)], Some(&KILL_TIMEOUT));

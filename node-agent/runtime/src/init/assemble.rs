@@ -1,4 +1,4 @@
-//! Puts the container's file system together, from inside of its namespaces, and makes it the root.
+//! Assembles the container's root filesystem from inside its namespaces, and pivots into it.
 
 use std::fs::{OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -22,16 +22,16 @@ use crate::rootfs::{Rootfs, Step, What, attribute_flags, set_data, set_read_only
 use crate::state::{Backing, External};
 use crate::sys::Depth;
 
-/// The file system couldn't be put together.
+/// An error from assembling the container's root filesystem.
 #[derive(Debug, Error)]
 pub(super) enum AssembleError {
-    #[error("make all mounts private")]
+    #[error("failed to make mounts private")]
     Private(#[source] io::Error),
-    #[error("make the image the root directory")]
+    #[error("failed to set up the image as the root filesystem")]
     Root(#[source] io::Error),
-    #[error("{path} in the image is, or leads through, a symbolic link: nothing can safely be mounted there")]
+    #[error("cannot safely mount on {path}: the path is or traverses a symbolic link in the image")]
     Link { path: PathBuf },
-    #[error("{what} {path}")]
+    #[error("failed to {what} {path}")]
     Path {
         what: &'static str,
         path: PathBuf,
@@ -46,12 +46,14 @@ impl AssembleError {
     }
 }
 
-/// Assembles all and enters it; nothing of `rootfs` stays open. Returns what was masked, for a checkpoint to know.
+/// Assembles the root filesystem and pivots into it, closing all of `rootfs`. Returns the masked paths, which
+/// a checkpoint needs.
 pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<External>, AssembleError> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .map_err(|errno| AssembleError::Private(errno.into()))?;
     let root = rootfs.root.as_fd();
-    // Over the present root: the container's root user may not even reach any other directory of the node.
+    // Mount over the current root, because the container's root user may not have access to any other host
+    // directory.
     attach(root, "/", CWD).map_err(AssembleError::Root)?;
     let mut mounts = rootfs.below.mounts.iter();
     rootfs.below.steps.iter().try_for_each(|step| perform(root, step, &mut mounts))?;
@@ -70,7 +72,7 @@ pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<External>,
     Ok(masked)
 }
 
-/// Performs one mount below the root; `mounts` are the detached ones still to be attached.
+/// Performs one mount step under `root`. `mounts` yields the remaining detached mounts.
 fn perform<'a>(
     root: BorrowedFd<'_>,
     step: &Step,
@@ -89,11 +91,12 @@ fn perform<'a>(
             (&made, Links::Refused)
         }
     };
-    let place = open_or_make(root, path, links, kind_of(mount).map_err(failed("look at", path))?);
-    let place = place.map_err(|cause| place_error("make the mount point", path, cause))?;
-    // The link may be in a volume, where nobody has seen it before. The node's /proc is still there.
+    let place = open_or_make(root, path, links, kind_of(mount).map_err(failed("inspect", path))?);
+    let place = place.map_err(|cause| place_error("create mount point", path, cause))?;
+    // A symlink in a volume has not been validated earlier, so check the resolved path. The host's /proc is
+    // still mounted.
     let real = std::fs::read_link(format!("/proc/self/fd/{}", place.as_raw_fd()))
-        .map_err(failed("look at", path))?;
+        .map_err(failed("inspect", path))?;
     if real != path && is_reserved(&real) {
         return Err(AssembleError::Link { path: path.to_owned() });
     }
@@ -124,7 +127,7 @@ fn attach(mount: BorrowedFd<'_>, path: &str, place: BorrowedFd<'_>) -> io::Resul
     Ok(move_mount(mount, "", place, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | to_place)?)
 }
 
-/// A file system of this process's namespaces.
+/// Creates a detached kernel filesystem, such as procfs, bound to this process's namespaces.
 fn make_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<String>)]) -> io::Result<OwnedFd> {
     let context = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC)?;
     set_data(&context, data, 0)?;
@@ -135,13 +138,13 @@ fn make_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<String>
 fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError> {
     let write = || {
         let place = open_or_make(root, &file.path, Links::Followed, Kind::File)?;
-        // The image chooses what is at this path: it may be a FIFO, or a link to a file in a volume.
+        // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
         let is_own =
             [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&rustix::fs::fstatfs(&place)?.f_type);
         if !is_own || FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode) != FileType::RegularFile {
             return Ok(());
         }
-        // Reopened through the descriptor that was resolved within the root. The node's /proc is still there.
+        // Reopen through the descriptor that was resolved inside the root. The host's /proc is still mounted.
         let path = format!("/proc/self/fd/{}", place.as_raw_fd());
         let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;
         let mode = match &file.content {
@@ -153,25 +156,25 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), AssembleError
     write().map_err(failed("write", &file.path))
 }
 
-/// Makes a working directory that the image lacks. It belongs to root, as under Docker.
+/// Creates the working directory if the image lacks it. It is owned by root, as in Docker.
 fn make_working_directory(root: BorrowedFd<'_>, bundle: &Bundle) {
     if let Some(process) = bundle.spec.process() {
-        // If this fails, the program can't enter the directory, and that error is reported.
+        // A failure is reported later, when changing into the directory fails.
         let _made = open_or_make(root, process.cwd(), Links::Followed, Kind::Directory);
     }
 }
 
-/// Makes `root` the root directory and lets go of the old one.
+/// Pivots into `root` and detaches the old root.
 fn enter(root: BorrowedFd<'_>) -> io::Result<()> {
     fchdir(root)?;
-    // Old and new root trade places on the same directory; the old one is then on top and is taken off
-    // (pivot_root(2), "pivot_root(".", ".")").
+    // This stacks the old root on top of the new one, from where it can be unmounted (pivot_root(2),
+    // "pivot_root(".", ".")").
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     Ok(nix::unistd::chdir("/")?)
 }
 
-/// Puts a read-only copy of `path` over it. A path that doesn't exist is read-only already.
+/// Bind-mounts `path` read-only over itself. Does nothing if the path does not exist.
 fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), AssembleError> {
     let Some(place) = existing(root, path)? else { return Ok(()) };
     let cover = || {
@@ -181,21 +184,21 @@ fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), AssembleError
         set_read_only(copy.as_fd(), Depth::Tree)?;
         attach(copy.as_fd(), "", place.as_fd())
     };
-    cover().map_err(failed("make read-only", path))
+    cover().map_err(failed("set up read-only path", path))
 }
 
-/// Hides files under `/dev/null` and directories under the empty one.
+/// Masks files with `/dev/null` and directories with the empty directory `empty`.
 fn mask_all(
     root: BorrowedFd<'_>,
     paths: &[String],
     empty: BorrowedFd<'_>,
 ) -> Result<Vec<External>, AssembleError> {
     let mut masked = Vec::new();
-    // A detached mount can't be copied (before Linux 6.15), so copies are made of the first one attached.
+    // A detached mount cannot be cloned before Linux 6.15, so clone the first attached one.
     let mut first_empty: Option<PathBuf> = None;
     for path in paths.iter().map(Path::new) {
         let Some(place) = existing(root, path)? else { continue };
-        let backing = match kind_of(&place).map_err(failed("look at", path))? {
+        let backing = match kind_of(&place).map_err(failed("inspect", path))? {
             Kind::File => Backing::NullFile,
             Kind::Directory => Backing::EmptyDir,
         };
@@ -218,13 +221,13 @@ fn attach_copy(of: &Path, place: BorrowedFd<'_>) -> io::Result<()> {
     attach(copy.as_fd(), "", place)
 }
 
-/// Opens a path that should be covered; `None` if there is nothing.
+/// Opens a path to mount over. Returns `None` if it does not exist.
 fn existing(root: BorrowedFd<'_>, path: &Path) -> Result<Option<OwnedFd>, AssembleError> {
     match open(root, path, Links::Refused) {
         Ok(place) => Ok(Some(place)),
         Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(None)
         }
-        Err(cause) => Err(place_error("look at", path, cause)),
+        Err(cause) => Err(place_error("inspect", path, cause)),
     }
 }

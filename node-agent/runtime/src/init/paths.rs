@@ -1,4 +1,4 @@
-//! Resolves paths inside of a root that isn't ours yet and may be hostile: nothing leads out of it.
+//! Resolves paths inside an untrusted root filesystem before `pivot_root`, without escaping it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -8,23 +8,24 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags, ResolveFlags, mkdirat, openat, openat2};
 use rustix::io::Errno;
 
-/// What a missing destination is made as.
+/// The type of file to create for a missing mount point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Directory,
     File,
 }
 
-/// How symbolic links of the image are taken.
+/// How symlinks in the image are handled during path resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Links {
-    /// Followed, within the root.
+    /// Symlinks are followed, confined to the root.
     Followed,
-    /// Refused: what is mounted must be exactly there, because programs trust it.
+    /// Symlinks are rejected. Used for mounts that must be at the exact path, because applications trust
+    /// them.
     Refused,
 }
 
-/// Opens `path` (absolute, as the container sees it) below `root` for use as a place, not for reading.
+/// Opens `path`, an absolute container path, under `root` with `O_PATH`.
 pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: Links) -> io::Result<OwnedFd> {
     let inside = match links {
         Links::Followed => ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
@@ -32,14 +33,14 @@ pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: Links) -> io::Resul
     };
     loop {
         match openat2(root, relative(path), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside) {
-            // The kernel couldn't prove in one go that a rename hasn't led us out (openat2(2)).
+            // Retry: the kernel could not rule out that a concurrent rename escaped the root (openat2(2)).
             Err(Errno::AGAIN) => {}
             opened => return Ok(opened?),
         }
     }
 }
 
-/// Like [`open`], but makes what is missing: directories on the way, and the last part as `kind`.
+/// Like [`open`], but creates missing parent directories, and the last component as `kind`.
 pub(super) fn open_or_make(
     root: BorrowedFd<'_>,
     path: &Path,
@@ -58,7 +59,7 @@ pub(super) fn open_or_make(
     open(root, path, links)
 }
 
-/// Makes an entry of a directory that was resolved already; never follows a link.
+/// Creates `name` in the already resolved directory `parent`, without following symlinks.
 fn make(parent: BorrowedFd<'_>, name: &OsStr, kind: Kind) -> io::Result<()> {
     match kind {
         Kind::Directory => mkdirat(parent, name, Mode::from_raw_mode(0o755))?,
@@ -70,7 +71,8 @@ fn make(parent: BorrowedFd<'_>, name: &OsStr, kind: Kind) -> io::Result<()> {
     Ok(())
 }
 
-/// The kernel resolves an absolute path within the root as well; an empty one means the root itself.
+/// Maps an empty path to the root. Absolute paths need no change, because the kernel resolves them inside the
+/// root.
 fn relative(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new("/") } else { path }
 }

@@ -1,4 +1,4 @@
-//! Finds the file that a command names, as a shell would: by path, or by `PATH`.
+//! Resolves a command to an executable as a shell would, by path or through `PATH`.
 
 use std::ffi::CString;
 use std::fs;
@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// What `PATH` is when the environment has none.
+/// The search path used when the environment has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The command can't be run as it is written.
+/// A container command that is invalid or cannot be resolved.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(crate) enum CommandError {
-    #[error("no command: neither the image nor the workload names one")]
+    #[error("no command specified in the image or the workload")]
     Empty,
     #[error("command not found in image: {0}")]
     NotFound(String),
@@ -21,7 +21,7 @@ pub(crate) enum CommandError {
     NotExecutable(String),
     #[error("{what} {index} contains a NUL byte")]
     Nul { what: &'static str, index: usize },
-    #[error("the interpreter of {path} is not in the image (the `#!` line or the dynamic linker)")]
+    #[error("interpreter of {path} not found in image (check the `#!` line or the dynamic linker)")]
     Interpreter { path: String },
 }
 
@@ -36,7 +36,7 @@ impl CommandError {
     }
 }
 
-/// The path to execute for `args`, in the caller's root, relative names as seen from `directory`.
+/// Resolves `args[0]` to an executable in the caller's root. Relative paths start at `directory`.
 pub(super) fn find(args: &[String], env: &[String], directory: &str) -> Result<CString, CommandError> {
     let name = args.first().filter(|name| !name.is_empty()).ok_or(CommandError::Empty)?;
     let mut seen_unexecutable = false;
@@ -51,7 +51,8 @@ pub(super) fn find(args: &[String], env: &[String], directory: &str) -> Result<C
     Err(error(name.clone()))
 }
 
-/// Where a command is looked for, in this order. `env` has the variables, and `directory` is the working directory.
+/// Returns the paths to try for the command `name`, in search order. `PATH` comes from `env`, and `directory`
+/// is the working directory.
 #[must_use]
 pub fn command_candidates(name: &str, env: &[String], directory: &Path) -> Vec<PathBuf> {
     if name.contains('/') {
@@ -61,13 +62,13 @@ pub fn command_candidates(name: &str, env: &[String], directory: &Path) -> Vec<P
     path.split(':').filter(|dir| !dir.is_empty()).map(|dir| directory.join(dir).join(name)).collect()
 }
 
-/// Whether the file can be executed by anyone; `None` if there is none.
+/// Whether `path` is a regular file with any execute bit set. `None` if it does not exist.
 fn executable(path: &Path) -> Option<bool> {
     let metadata = fs::metadata(path).ok()?;
     Some(metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
-/// Texts for the kernel, which ends them at the first NUL.
+/// Converts strings to C strings, rejecting embedded NUL bytes.
 pub(crate) fn c_strings(what: &'static str, texts: &[String]) -> Result<Vec<CString>, CommandError> {
     texts.iter().enumerate().map(|(index, text)| c_string(what, index, text)).collect()
 }

@@ -9,11 +9,13 @@ use oci_spec::runtime::{LinuxCapabilities, PosixRlimit, PosixRlimitType, Process
 
 use super::{ProgramError, capability_set};
 
-/// The file capabilities without which the kernel refuses to execute `program`, as far as `process` can't have them
-/// (capabilities(7), "Safety checking for capability-dumb binaries").
+/// Lists the file capabilities of `program` that are outside the bounding set of `process`. The kernel
+/// refuses to execute the binary if there are any (capabilities(7), "Safety checking for capability-dumb
+/// binaries").
 #[must_use]
 pub fn missing_file_capabilities(program: &File, process: &Process) -> Vec<String> {
-    // A `struct vfs_cap_data`: the version with the flag "effective", then permitted and inheritable bits in two halves.
+    // `struct vfs_cap_data`: version and "effective" flag, then the low and high halves of the permitted and
+    // inheritable sets.
     let mut words = [[0_u8; 4]; 6];
     let is_read = rustix::fs::fgetxattr(program, "security.capability", words.as_flattened_mut()).is_ok();
     let [flags, low, _, high, _, root] = words.map(u32::from_le_bytes).map(u64::from);
@@ -25,7 +27,7 @@ pub fn missing_file_capabilities(program: &File, process: &Process) -> Vec<Strin
     names
 }
 
-/// The five sets.
+/// The five capability sets of a process (capabilities(7)).
 #[derive(Debug, Default)]
 pub(super) struct CapabilitySets {
     bounding: CapsHashSet,
@@ -36,7 +38,7 @@ pub(super) struct CapabilitySets {
 }
 
 impl CapabilitySets {
-    /// The sets the specification gives; none at all if it gives none.
+    /// Reads the capability sets from the OCI spec. All sets are empty if the spec has none.
     pub(super) fn of_spec(spec: Option<&LinuxCapabilities>) -> Self {
         let Some(spec) = spec else { return Self::default() };
         Self {
@@ -48,7 +50,8 @@ impl CapabilitySets {
         }
     }
 
-    /// Takes all others from the bounding set, also those that only a newer kernel knows.
+    /// Drops all capabilities not in `bounding` from the bounding set, including those that only a newer
+    /// kernel knows.
     pub(super) fn drop_bounding(&self) -> io::Result<()> {
         for capability in caps::runtime::procfs_all_supported(None).unwrap_or_else(|_| caps::all()) {
             if !self.bounding.contains(&capability) {
@@ -58,7 +61,8 @@ impl CapabilitySets {
         Ok(())
     }
 
-    /// Sets the others. Effective comes first: the kernel refuses a permitted set below it.
+    /// Applies the effective, permitted, inheritable and ambient sets. Effective goes first, because it must
+    /// stay a subset of permitted.
     pub(super) fn set_others(&self) -> io::Result<()> {
         let effective: CapsHashSet = self.effective.intersection(&self.permitted).copied().collect();
         caps::set(None, CapSet::Effective, &effective).map_err(other)?;
@@ -72,7 +76,7 @@ fn other(error: caps::errors::CapsError) -> io::Error {
     io::Error::other(error)
 }
 
-/// A limit as the kernel takes it.
+/// A resource limit in the form that setrlimit(2) takes.
 #[derive(Debug)]
 pub(super) struct Rlimit {
     resource: Resource,
@@ -80,7 +84,7 @@ pub(super) struct Rlimit {
     hard: u64,
 }
 
-/// Reads the specification's limits.
+/// Converts the rlimits of the OCI spec.
 pub(super) fn rlimits(spec: &[PosixRlimit]) -> Result<Vec<Rlimit>, ProgramError> {
     let read = |limit: &PosixRlimit| {
         let resource = resource(limit.typ()).ok_or_else(|| ProgramError::Limit {
@@ -92,8 +96,8 @@ pub(super) fn rlimits(spec: &[PosixRlimit]) -> Result<Vec<Rlimit>, ProgramError>
     spec.iter().map(read).collect()
 }
 
-/// Sets the limits, none above the hard limit we have: raising that needs `CAP_SYS_RESOURCE` on the node, which not every
-/// node's root has, and never a user namespace's.
+/// Applies the rlimits, capped at the current hard limits. Raising a hard limit requires `CAP_SYS_RESOURCE`
+/// on the host, which host root may lack and a user namespace never has.
 pub(super) fn apply_rlimits(limits: &[Rlimit]) -> Result<(), ProgramError> {
     limits.iter().try_for_each(|limit| {
         let (_, ceiling) = getrlimit(limit.resource).map_err(|errno| failed(limit, errno))?;

@@ -1,4 +1,5 @@
-//! Who a process runs as: numbers, or names looked up in the container's own `/etc/passwd` and `/etc/group`.
+//! Resolves a process's user and groups from numeric IDs or from the container's `/etc/passwd` and
+//! `/etc/group`.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -6,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 
 use thiserror::Error;
 
-/// So much of a list of users or groups is read.
+/// Maximum number of bytes read from `/etc/passwd` or `/etc/group`.
 const USERS_BYTES_MAX: u64 = 4 << 20;
 
 /// User, groups and home directory of a process.
@@ -18,28 +19,24 @@ pub(crate) struct Identity {
     pub home: Option<String>,
 }
 
-/// The user or group isn't known.
+/// A user or group name that does not exist in the image.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum UserError {
-    /// No user has this name.
     #[error("user not found in image: {0} (no such name in /etc/passwd)")]
     NoUser(String),
-    /// No group has this name.
     #[error("group not found in image: {0} (no such name in /etc/group)")]
     NoGroup(String),
 }
 
-/// The user id and all group ids of `user` or `user:group`, by the contents of `/etc/passwd` and `/etc/group`.
-///
-/// # Errors
-/// When a name isn't listed.
+/// Resolves `user` or `user:group` against the contents of `/etc/passwd` and `/etc/group`. Returns the UID
+/// followed by all GIDs.
 pub fn user_ids(user: &str, passwd: &str, group: &str) -> Result<Vec<u32>, UserError> {
     let Identity { uid, groups, .. } = resolve(user, passwd, group)?;
     Ok([uid].into_iter().chain(groups).collect())
 }
 
 impl Identity {
-    /// The numbers the specification gives.
+    /// Uses the numeric IDs from the OCI spec.
     pub(crate) fn of_spec(user: &oci_spec::runtime::User) -> Self {
         let groups = with_primary(user.gid(), user.additional_gids().clone().unwrap_or_default());
         let home = Passwd::find_uid(&read("/etc/passwd"), user.uid()).map(|entry| entry.home);
@@ -52,8 +49,8 @@ impl Identity {
     }
 }
 
-/// A file that doesn't exist names nobody, and neither does what isn't a file: the container's root may have put a pipe there, which
-/// nobody would ever write to.
+/// Reads a passwd or group file. Returns an empty string if it is missing or not a regular file, because the
+/// container could plant a FIFO that blocks forever.
 fn read(path: &str) -> String {
     let read = || {
         let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
@@ -75,11 +72,11 @@ fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError>
     let entry = Passwd::find_name(passwd, user).or_else(|| Passwd::find_uid(passwd, user.parse().ok()?));
     let entry = match (entry, user.parse()) {
         (Some(entry), _) => entry,
-        // A number needs no entry; then the group is root's, as everywhere.
+        // A numeric UID needs no passwd entry. Its GID then defaults to 0, as in other runtimes.
         (None, Ok(uid)) => Passwd { name: user.to_owned(), uid, gid: 0, home: "/".to_owned() },
         (None, Err(_)) => return Err(UserError::NoUser(user.to_owned())),
     };
-    // Naming a group means exactly that group.
+    // An explicit group disables the user's supplementary groups.
     let (gid, others) = match group_part {
         Some(name) => (group_id(group, name)?, Vec::new()),
         None => (entry.gid, groups_of(group, &entry.name)),
@@ -87,8 +84,8 @@ fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError>
     Ok(Identity { uid: entry.uid, gid, groups: with_primary(gid, others), home: Some(entry.home) })
 }
 
-/// The primary group is among the others too: a process that changes its primary group (a set-group-id file does it) must
-/// not get rid of a group that a file's permissions exclude.
+/// Adds the primary group to the supplementary groups. Otherwise a process could shed a group that file
+/// permissions deny, by running a setgid binary.
 fn with_primary(gid: u32, mut others: Vec<u32>) -> Vec<u32> {
     others.retain(|other| *other != gid);
     others.insert(0, gid);
@@ -112,7 +109,7 @@ impl Passwd {
         text.lines().filter_map(Self::parse).find(|entry| entry.uid == uid)
     }
 
-    /// `name:password:uid:gid:comment:home:shell`
+    /// Parses a passwd line: `name:password:uid:gid:comment:home:shell`.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<_> = line.split(':').collect();
         let home = fields.get(5).copied().filter(|home| !home.is_empty()).unwrap_or("/");
@@ -125,7 +122,7 @@ impl Passwd {
     }
 }
 
-/// `name:password:gid:member,member`
+/// Parses a group line: `name:password:gid:member,member`.
 fn parse_group(line: &str) -> Option<(&str, u32, &str)> {
     let mut fields = line.split(':');
     let name = fields.next()?;

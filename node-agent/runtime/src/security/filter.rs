@@ -1,11 +1,13 @@
-//! Compiles the specification's seccomp rules into kernel filters.
+//! Compiles the OCI spec's seccomp rules into BPF filters.
 //!
-//! A compiled filter knows two answers: one for what matches, one for the rest. The specification knows more, so there is
-//! one filter for the default action and one for every other; the kernel asks all and takes the strictest answer.
+//! A `seccompiler` filter has only two actions, for match and mismatch, while the spec can have more. One
+//! filter is therefore built for the default action and one for each other action. The kernel runs all
+//! filters and applies the strictest result.
 //!
-//! One more filter answers rseq(2) with `ENOSYS`. With that call, a program has the kernel jump into its own code from anywhere:
-//! also from CRIU's code, which runs in the process while all filters are suspended. This filter is only for programs that start.
-//! A move doesn't add it, because glibc aborts if a new thread is refused what its first thread has got.
+//! An additional filter fails rseq(2) with `ENOSYS`. With rseq, a process can make the kernel jump into its
+//! own code from anywhere, including from CRIU's injected code, which runs while seccomp is suspended. This
+//! filter is installed only when a process starts. A migration does not add it, because glibc aborts if rseq
+//! succeeded for the first thread but fails for a new one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,20 +24,20 @@ use crate::sys::install_seccomp_filter;
 /// The name of the filter for rseq(2).
 const NO_RSEQ: &str = "no rseq";
 
-/// Rules that can't be compiled or installed.
+/// An error from compiling or installing seccomp rules.
 #[derive(Debug, Error)]
 pub(crate) enum SeccompError {
-    #[error("seccomp filters aren't supported on this architecture")]
+    #[error("seccomp is not supported on this architecture")]
     Architecture,
-    #[error("seccomp action {0} isn't supported")]
+    #[error("unsupported seccomp action {0}")]
     Action(LinuxSeccompAction),
-    #[error("compile the seccomp filter")]
+    #[error("failed to compile the seccomp filter")]
     Compile(#[source] Box<seccompiler::Error>),
-    #[error("install the seccomp filter")]
+    #[error("failed to install the seccomp filter")]
     Install(#[source] io::Error),
 }
 
-/// Compiled filters, ready to install.
+/// Compiled seccomp filters, ready to install.
 #[derive(Debug, Default)]
 pub(crate) struct SeccompFilters {
     programs: Vec<BpfProgram>,
@@ -43,7 +45,6 @@ pub(crate) struct SeccompFilters {
 }
 
 impl SeccompFilters {
-    /// Compiles the rules.
     pub(crate) fn compile(spec: &LinuxSeccomp) -> Result<Self, SeccompError> {
         let arch =
             TargetArch::try_from(std::env::consts::ARCH).map_err(|_unknown| SeccompError::Architecture)?;
@@ -56,7 +57,7 @@ impl SeccompFilters {
         Ok(Self { no_rseq: compiled.remove(NO_RSEQ), programs: compiled.into_values().collect() })
     }
 
-    /// Each filter that a restored process must have, as the bytes of its `struct sock_filter`s.
+    /// Serializes each filter that a restored process must have as an array of `struct sock_filter`.
     pub(crate) fn to_bytes(&self) -> Vec<Vec<u8>> {
         let bytes = |step: &seccompiler::sock_filter| {
             step.code.to_ne_bytes().into_iter().chain([step.jt, step.jf]).chain(step.k.to_ne_bytes())
@@ -64,7 +65,7 @@ impl SeccompFilters {
         self.programs.iter().map(|program| program.iter().flat_map(bytes).collect()).collect()
     }
 
-    /// Installs them for this process and its children, for ever.
+    /// Irreversibly installs the filters for this process and its children.
     pub(crate) fn install(&self) -> Result<(), SeccompError> {
         self.programs
             .iter()
@@ -73,12 +74,13 @@ impl SeccompFilters {
     }
 }
 
-/// The filters in the compiler's language, by name.
+/// Builds the filters in `seccompiler`'s JSON format, keyed by name.
 fn filters(spec: &LinuxSeccomp) -> Result<Value, SeccompError> {
     let default = action(spec.default_action(), spec.default_errno_ret())?;
     let syscalls = spec.syscalls().as_deref().unwrap_or_default();
     let mut others: BTreeMap<String, (Value, Vec<Value>)> = BTreeMap::new();
-    // The first filter lets through all that has any other answer: that one is another filter's to give.
+    // The default filter allows every syscall that has a non-default action, leaving the decision to that
+    // action's filter.
     let mut passed = Vec::new();
     for syscall in syscalls {
         let answer = action(syscall.action(), syscall.errno_ret())?;
@@ -111,9 +113,9 @@ fn rules(syscall: &LinuxSyscall) -> impl Iterator<Item = Value> + '_ {
     })
 }
 
-/// One comparison. It looks at the lower 32 bits of the argument, as the kernel does with every argument that our profile
-/// compares: numbers (`int`) and the flags of `clone`. A comparison of all 64 bits could be passed by a value whose upper half
-/// the kernel ignores.
+/// Converts one argument comparison. Only the lower 32 bits are compared, as the kernel does for all
+/// arguments in the default profile (`int` values and `clone` flags). A 64-bit comparison could be bypassed
+/// by setting upper bits that the kernel ignores.
 fn condition(arg: &LinuxSeccompArg) -> Value {
     let (op, value) = match arg.op() {
         LinuxSeccompOperator::ScmpCmpNe => (json!("ne"), arg.value()),
@@ -138,7 +140,7 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<Value, Secco
         LinuxSeccompAction::ScmpActTrace => json!({ "trace": errno.unwrap_or(libc::EPERM.unsigned_abs()) }),
         LinuxSeccompAction::ScmpActLog => json!("log"),
         LinuxSeccompAction::ScmpActAllow => json!("allow"),
-        // It needs a process on the other side of a descriptor, which we don't offer.
+        // Seccomp notification needs a userspace listener, which Dray does not provide.
         LinuxSeccompAction::ScmpActNotify => return Err(SeccompError::Action(action)),
     })
 }
@@ -161,7 +163,7 @@ mod tests {
         const UPPER_HALF: u64 = 1 << 32;
         let (unix, alg, vsock) = (1, 38, 40);
         let answers = std::thread::spawn(move || {
-            // For this thread only.
+            // The filters apply to this thread only.
             nix::sys::prctl::set_no_new_privs().expect("no new privileges");
             SeccompFilters::compile(&default_seccomp()).expect("compile").install().expect("install");
             let number = |call, first| try_call(call, first).err().and_then(|error| error.raw_os_error());

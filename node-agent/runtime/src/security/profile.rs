@@ -1,31 +1,32 @@
-//! The default seccomp profile: an allowlist in the manner of Docker's.
+//! The default seccomp profile: an allowlist modeled on Docker's.
 //!
-//! Allowed is what ordinary programs, language runtimes and databases call. Known calls that a container may not make are
-//! answered with `EPERM`:
-//! - what changes mounts or namespaces (`mount`, `pivot_root`, `unshare`, `setns`), so that a process can't leave its
-//!   namespaces or make new ones;
-//! - what changes the node (`reboot`, `swapon`, clocks, modules, `kexec`, `acct`, `syslog`, quotas);
-//! - what reaches far into the kernel and has a history of holes (`bpf`, `userfaultfd`, `perf_event_open`, `keyctl` and
-//!   the key ring, which isn't namespaced, `fanotify_init`, `open_by_handle_at`);
-//! - `io_uring`, which bypasses this filter and can't be checkpointed;
-//! - sockets of other families than those of [`FAMILIES`].
+//! The profile allows the syscalls used by ordinary applications, language runtimes and databases. These fail
+//! with `EPERM`:
+//! - mount and namespace changes (`mount`, `pivot_root`, `unshare`, `setns`), so a process cannot leave its
+//!   namespaces or create new ones;
+//! - changes to the host (`reboot`, `swapon`, clocks, modules, `kexec`, `acct`, `syslog`, quotas);
+//! - interfaces with a large attack surface and a history of vulnerabilities (`bpf`, `userfaultfd`,
+//!   `perf_event_open`, `keyctl` and the non-namespaced keyring, `fanotify_init`, `open_by_handle_at`);
+//! - `io_uring`, which bypasses seccomp and cannot be checkpointed;
+//! - sockets of address families not in [`FAMILIES`].
 //!
-//! Every other call is answered with `ENOSYS`, as by a kernel that doesn't have it: C libraries try new calls first and then
-//! fall back to older ones. `clone3` is among them on purpose. Its flags are behind a pointer that a filter can't follow;
-//! those of `clone`, to which C libraries fall back, are checked.
+//! All other syscalls fail with `ENOSYS`, as on an older kernel, so C libraries fall back to older ones. This
+//! deliberately includes `clone3`, whose flags are behind a pointer that a filter cannot follow. The flags of
+//! its fallback, `clone`, are checked.
 //!
-//! So are the calls whose effect a move would lose without anybody seeing it: Landlock, `mseal`, protection keys, dnotify, and
-//! [`UNREADABLE_SETTINGS`]. A program that asks for such a sandbox must know that it has none. [`super::filter`] adds `rseq`.
+//! Features whose state a migration would silently lose also fail with `ENOSYS`: Landlock, `mseal`,
+//! protection keys, dnotify, and [`UNREADABLE_SETTINGS`]. An application that requests such a sandbox must
+//! learn that it has none. [`super::filter`] adds `rseq`.
 //!
-//! `ptrace` and `process_vm_*` are allowed: within a container's own user namespace they reach only the container's own
-//! processes.
+//! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the container's
+//! own processes.
 
 use oci_spec::runtime::{
     LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompArgBuilder, LinuxSeccompOperator,
     LinuxSyscall,
 };
 
-/// Allowed on every architecture.
+/// Syscalls allowed on every architecture.
 const COMMON: &str = "
     accept accept4 bind connect getpeername getsockname getsockopt listen recvfrom recvmmsg recvmsg sendmmsg sendmsg
     sendto setsockopt shutdown socketpair
@@ -62,7 +63,7 @@ const COMMON: &str = "
     getrandom seccomp
 ";
 
-/// Calls that newer architectures don't have any more.
+/// Allowed legacy syscalls, which newer architectures lack.
 const LEGACY: &str = "
     access chmod chown creat lchown link lstat mkdir mknod open readlink rename rmdir stat symlink unlink utime utimes
     futimesat
@@ -70,7 +71,7 @@ const LEGACY: &str = "
     get_thread_area inotify_init pause pipe poll select set_thread_area signalfd time uretprobe vfork
 ";
 
-/// Known, and forbidden on every architecture.
+/// Syscalls that fail with `EPERM` on every architecture.
 const FORBIDDEN: &str = "
     fsconfig fsmount fsopen fspick mount mount_setattr move_mount open_tree pivot_root setns umount2 unshare
     acct clock_settime delete_module finit_module init_module kexec_file_load kexec_load quotactl quotactl_fd reboot
@@ -80,26 +81,27 @@ const FORBIDDEN: &str = "
     io_uring_enter io_uring_register io_uring_setup
 ";
 
-/// Forbidden calls that only x86 has.
+/// x86-only syscalls that fail with `EPERM`.
 const FORBIDDEN_LEGACY: &str = "ioperm iopl modify_ldt";
 
-/// Argument values of `personality` that change nothing dangerous: native Linux, its 32-bit and its old-uname variants,
-/// and the question what it is.
+/// Harmless `personality` arguments: native Linux, its 32-bit and old-uname variants, and the query for the
+/// current value.
 const PERSONALITIES: [u32; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// The `CLONE_NEW*` flags that `clone` can carry: mount, cgroup, UTS, IPC, user, PID and network namespace.
 const NAMESPACE_FLAGS: [u32; 7] =
     [0x2_0000, 0x200_0000, 0x400_0000, 0x800_0000, 0x1000_0000, 0x2000_0000, 0x4000_0000];
 
-/// The address families of sockets: `AF_UNIX`, `AF_INET`, `AF_INET6`, `AF_NETLINK` and `AF_PACKET`. CRIU can move no other.
-/// Among the others are `AF_VSOCK`, which isn't namespaced and reaches the hypervisor, and `AF_ALG`, by which any user could
-/// write to files of the page cache (CVE-2026-31431).
+/// Allowed socket address families: `AF_UNIX`, `AF_INET`, `AF_INET6`, `AF_NETLINK` and `AF_PACKET`. CRIU
+/// cannot migrate any others. Excluded are, among others, `AF_VSOCK`, which is not namespaced and reaches the
+/// hypervisor, and `AF_ALG`, which let any user write to the page cache (CVE-2026-31431).
 const FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
 
-/// What `prctl` doesn't offer: `PR_SET_TSC`, `PR_SET_SYSCALL_USER_DISPATCH` and `PR_SET_MDWE`.
+/// Blocked `prctl` options, whose state a migration would lose: `PR_SET_TSC`, `PR_SET_SYSCALL_USER_DISPATCH`
+/// and `PR_SET_MDWE`.
 const UNREADABLE_SETTINGS: [u32; 3] = [26, 59, 65];
 
-/// The default profile.
+/// Builds the default seccomp profile.
 #[must_use]
 pub fn default_seccomp() -> LinuxSeccomp {
     let names =
@@ -122,7 +124,7 @@ pub fn default_seccomp() -> LinuxSeccomp {
     profile
 }
 
-/// Allows a call with one of these values as its first argument, and forbids it with any other.
+/// Builds rules that allow `call` only if its first argument is one of `values`.
 fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
     let equals =
         |value: &u32| allow(vec![call.into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, *value, None)]);
@@ -130,12 +132,12 @@ fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
     values.iter().map(equals).chain([other]).collect()
 }
 
-/// The condition that the first argument has none of these values.
+/// Builds the condition that the first argument is none of `values`.
 fn none_of(values: &[u32]) -> Vec<LinuxSeccompArg> {
     values.iter().map(|value| arg(0, LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
 }
 
-/// Allows a call without any of these flags in its first argument, and forbids it with one.
+/// Builds rules that allow `call` only if its first argument contains none of `flags`.
 fn without_flags(call: &str, flags: &[u32]) -> Vec<LinuxSyscall> {
     let masked = |mask, value| vec![arg(0, LinuxSeccompOperator::ScmpCmpMaskedEq, mask, Some(value))];
     let none = allow(vec![call.into()], masked(flags.iter().sum(), 0));
@@ -143,7 +145,7 @@ fn without_flags(call: &str, flags: &[u32]) -> Vec<LinuxSyscall> {
     any.chain([none]).collect()
 }
 
-/// Allows calls for which all conditions hold.
+/// Builds a rule that allows the syscalls when all conditions hold.
 fn allow(names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall {
     let mut rule = LinuxSyscall::default();
     rule.set_names(names);
@@ -152,7 +154,7 @@ fn allow(names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall {
     rule
 }
 
-/// Answers calls for which all conditions hold with `EPERM`.
+/// Builds a rule that fails the syscalls with `EPERM` when all conditions hold.
 fn forbid(names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall {
     let mut rule = allow(names, conditions);
     rule.set_action(LinuxSeccompAction::ScmpActErrno);
@@ -160,7 +162,7 @@ fn forbid(names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall 
     rule
 }
 
-/// A condition on the argument with this index.
+/// Builds a condition on the syscall argument at `index`.
 fn arg(index: usize, op: LinuxSeccompOperator, value: u32, value_two: Option<u32>) -> LinuxSeccompArg {
     let arg = LinuxSeccompArgBuilder::default().index(index).op(op).value(value);
     let arg = if let Some(second) = value_two { arg.value_two(second) } else { arg };

@@ -1,7 +1,7 @@
-//! Passes a container's output on to those who are attached to it.
+//! Forwards a container's output to attached clients.
 //!
-//! After [`super::protocol::Request::Attach`] the connection carries packets whose first byte says what they are. The container
-//! never waits for a listener. A listener that is too slow misses output, and is told so.
+//! After [`super::protocol::Request::Attach`], the connection carries packets whose first byte is a type tag.
+//! The container never blocks on a client. A slow client loses output and receives a gap marker instead.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,27 +10,27 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 
-/// How much output may wait for one listener.
+/// Maximum output buffered for one attached client.
 const BACKLOG_BYTES: usize = 4 << 20;
 
-/// What a listener hears of a container.
+/// A packet that the shim sends to an attached client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard<'a> {
-    /// A piece of standard output, or of the terminal's output.
+    /// A chunk of stdout or terminal output.
     Stdout(&'a [u8]),
-    /// A piece of standard error.
+    /// A chunk of stderr.
     Stderr(&'a [u8]),
-    /// Output is missing here, because the listener was too slow.
+    /// Output was dropped here because the client was too slow.
     Gap,
-    /// The container has ended with this code.
+    /// The container exited with this code.
     Exited(i32),
 }
 
 impl<'a> Heard<'a> {
-    /// No packet is longer.
+    /// Maximum size of an encoded packet.
     pub const BYTES_MAX: usize = super::output::LINE_BYTES_MAX + 1;
 
-    /// Reads a packet. `None` for the empty one that ends the connection.
+    /// Decodes a packet. Returns `None` for the empty packet that marks the end of the connection.
     #[must_use]
     pub fn parse(packet: &'a [u8]) -> Option<Self> {
         match packet.split_first()? {
@@ -53,22 +53,22 @@ impl<'a> Heard<'a> {
     }
 }
 
-/// Everybody who is attached to the container.
+/// The clients attached to a container.
 #[derive(Debug, Default)]
 pub(super) struct Listeners(Vec<Listener>);
 
 #[derive(Debug)]
 struct Listener {
     socket: OwnedFd,
-    /// Whether the listener has missed output and doesn't know it yet.
+    /// Whether the client has missed output and has not been sent a gap marker yet.
     has_gap: bool,
 }
 
 impl Listeners {
-    /// Adds a listener, and forgets those that have hung up.
+    /// Adds a client and drops those that have disconnected.
     pub(super) fn add(&mut self, socket: OwnedFd) {
         self.0.retain(|old| recv(&old.socket, &mut [0], RecvFlags::DONTWAIT) == Err(Errno::AGAIN));
-        // The kernel's smaller default works, too.
+        // Best effort: the kernel's smaller default buffer also works.
         let _ = set_backlog(&socket, BACKLOG_BYTES);
         self.0.push(Listener { socket, has_gap: false });
     }
@@ -82,7 +82,7 @@ impl Listeners {
         });
     }
 
-    /// Tells the exit code, also to listeners whose backlog is full.
+    /// Sends the exit code to all clients, even those whose backlog is full.
     pub(super) fn tell_exit(&mut self, code: i32) {
         self.0.iter().for_each(|listener| drop(set_backlog(&listener.socket, 2 * BACKLOG_BYTES)));
         self.tell(Heard::Exited(code));

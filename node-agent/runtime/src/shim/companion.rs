@@ -1,4 +1,5 @@
-//! Makes the init of a companion: a container that shares namespaces of its task's main container.
+//! Forks the init of a secondary container (sidecar or init container) into the namespaces of its task's main
+//! container.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -15,7 +16,7 @@ use crate::pidfd::Process;
 use crate::state::read_state;
 use crate::sys::{CloneOptions, Forked, clone3, exit_now};
 
-/// The main container of a companion's task.
+/// The main container whose namespaces a secondary container joins.
 #[derive(Debug)]
 pub(super) struct Main {
     pub init: Process,
@@ -23,23 +24,24 @@ pub(super) struct Main {
 }
 
 impl Shim {
-    /// Finds the main container, if this container is a companion.
+    /// Finds the task's main container. Returns `None` unless this is a secondary container.
     pub(super) fn find_main(&self) -> io::Result<Option<Main>> {
         let Role::Companion { main, shares } = &self.bundle.role else { return Ok(None) };
         let [dir, run_dir] = [&self.dir, &self.run_dir].map(|own| own.with_file_name(main.as_str()));
-        // A shim doesn't answer while its CRIU works, and an init that waits at the gate isn't in the record yet.
+        // Try the persisted state first, since a shim does not respond while its CRIU runs. An init that has
+        // not been started is not persisted yet.
         let init = match read_state(&dir, &run_dir).map_err(io::Error::other)?.and_then(|state| state.init) {
             Some(init) => Process::open(init)?,
             None => Container::new(main.clone(), &dir, &run_dir).init().map_err(io::Error::other)?,
         };
-        let init = init.ok_or_else(|| io::Error::other("the task's main container has ended"))?;
+        let init = init.ok_or_else(|| io::Error::other("the task's main container has exited"))?;
         Ok(Some(Main { init, shares: *shares }))
     }
 }
 
 impl Main {
-    /// Forks as [`clone3`] does, but into the shared namespaces. A process can't leave a user namespace again. So a go-between
-    /// enters the namespaces, forks a sibling, tells its pid or the negated error number, and ends.
+    /// Like [`clone3`], but forks into the shared namespaces. Joining a user namespace is irreversible, so an
+    /// intermediate process joins them, forks a sibling, reports its PID or a negated errno, and exits.
     pub(super) fn fork(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
         let (mut hear, mut tell) = io::pipe()?;
         let Forked::Parent(_, between) = clone3(&CloneOptions::default())? else {
@@ -60,7 +62,8 @@ impl Main {
     }
 
     fn fork_sibling(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
-        // The other containers must not look into a process that still has the shim's memory and descriptors.
+        // The other containers must not be able to inspect a process that still has the shim's memory and
+        // descriptors.
         set_dumpable(false)?;
         let shared = self.shares.namespaces();
         setns(&self.init, CloneFlags::from_bits_retain(shared))?;
@@ -69,7 +72,8 @@ impl Main {
             namespaces: own | u64::from(libc::CLONE_PARENT.cast_unsigned()),
             ..*options
         })?;
-        // Orphans must stay in their container: CRIU dumps a container as one tree of processes.
+        // Orphans must be reparented within their container, because CRIU dumps a container as one process
+        // tree.
         if matches!(forked, Forked::Child)
             && self.shares == Shares::Processes
             && set_child_subreaper(true).is_err()

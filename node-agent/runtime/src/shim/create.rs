@@ -1,4 +1,5 @@
-//! Makes a container up to the gate: cgroup, mounts, namespaces, and an init that waits for the word to start.
+//! Creates a container without starting it: cgroup, mounts, namespaces, and an init process that waits for
+//! the start request.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
@@ -22,25 +23,25 @@ use crate::state::External;
 use crate::sys::{CloneOptions, Forked, clone3};
 use container_checkpoint::chain;
 
-/// How long init may take for a step. It reads files of the image, which may lie on a slow disk.
+/// Timeout for each setup step of init, which reads image files from a possibly slow disk.
 const INIT_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An init that waits at the gate.
+/// An init process that is set up and waiting for the start request.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub pid: i32,
     pub pidfd: OwnedFd,
     pub gate: Gate,
     pub externals: Vec<External>,
-    /// The master of init's terminal.
+    /// The master of init's PTY, if it has one.
     pub terminal: Option<OwnedFd>,
 }
 
-/// Holds init until it is opened. Dropped unopened, it ends init.
+/// Blocks init until opened. Dropping the gate without opening it makes init exit.
 #[derive(Debug)]
 pub(super) struct Gate(Channel);
 
-/// Why a container couldn't be made.
+/// An error from creating a container in the shim.
 #[derive(Debug, Error)]
 pub(super) enum CreateError {
     #[error(transparent)]
@@ -49,13 +50,13 @@ pub(super) enum CreateError {
     Rootfs(#[from] RootfsError),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    #[error("{step}")]
+    #[error("failed to {step}")]
     Step {
         step: &'static str,
         #[source]
         cause: io::Error,
     },
-    #[error("the container's init ended without giving a reason")]
+    #[error("the container's init exited without reporting an error")]
     InitGone,
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -70,14 +71,14 @@ impl From<CreateError> for Refusal {
     }
 }
 
-/// Makes the cgroup and sets its limits.
+/// Creates the container's cgroup and applies its limits.
 pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
     bundle.cgroup.ensure()?;
     let resources = bundle.spec.linux().as_ref().and_then(|linux| linux.resources().as_ref());
     resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&Limits::from(resources)))
 }
 
-/// Makes everything but the last step. After an error nothing of the container runs.
+/// Sets up the container up to, but not including, the exec. On error no container process is left running.
 pub(super) fn create(
     bundle: &Bundle,
     main: Option<&Main>,
@@ -87,7 +88,7 @@ pub(super) fn create(
     match raise(bundle, pid, &channel) {
         Ok((externals, terminal)) => Ok(Waiting { pid, pidfd, gate: Gate(channel), externals, terminal }),
         Err(error) => {
-            // It may have ended by itself already; either way it is our child to reap.
+            // Init may have exited already. It must be reaped either way.
             let _gone = pidfd_send_signal(&pidfd, Signal::KILL);
             let reaped = waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED);
             reaped.map_err(|errno| failed("reap init")(errno.into()))?;
@@ -106,14 +107,14 @@ fn give_birth(
     ends: ContainerEnds,
 ) -> Result<(i32, OwnedFd, Channel), CreateError> {
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-    let (ours, theirs) = pair.map_err(|errno| failed("make a socket pair")(errno.into()))?;
+    let (ours, theirs) = pair.map_err(|errno| failed("create a socket pair")(errno.into()))?;
     let entry = bundle.cgroup.open_entry()?;
     let options = CloneOptions { namespaces: container_flags(bundle.idmap), cgroup: entry.birthplace() };
     let forked = main.map_or_else(|| clone3(&options), |main| main.fork(&options));
-    match forked.map_err(failed("make namespaces"))? {
+    match forked.map_err(failed("create namespaces"))? {
         Forked::Parent(pid, pidfd) => Ok((pid, pidfd, Channel::new(ours))),
         Forked::Child => {
-            // Init must see the end of the socket when the shim dies, so it may not hold the shim's side itself.
+            // Close the shim's end, so that init sees EOF if the shim dies.
             drop(ours);
             let channel = Channel::new(theirs);
             Init { bundle, channel, stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr }.run(entry)
@@ -121,7 +122,8 @@ fn give_birth(
     }
 }
 
-/// Leads init through its steps up to the gate. Returns the mounts that were made outside, and the master of init's terminal.
+/// Drives init through its setup until it waits for the start request. Returns the external mounts and the
+/// PTY master, if any.
 fn raise(
     bundle: &Bundle,
     pid: i32,
@@ -138,22 +140,21 @@ fn raise(
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
     fds.extend(rootfs.below.mounts.iter().map(AsFd::as_fd));
     let told = channel.send_with(&Cue::Assemble { steps: rootfs.below.steps }, &fds);
-    // If init has ended it left its reason behind, which says more than a broken pipe.
+    // If init has exited, prefer the error that it reported over the broken pipe.
     match (channel.receive_with::<Report>(), told) {
         (Ok((Some(Report::Ready { masked }), mut master)), Ok(())) => {
             externals.extend(masked);
             Ok((externals, master.pop()))
         }
         (Ok((Some(Report::Failed { refusal }), _)), _) => Err(refusal.into()),
-        (_, Err(cause)) => Err(failed("hand init its mounts")(cause)),
+        (_, Err(cause)) => Err(failed("send the mounts to init")(cause)),
         (Ok(_), Ok(())) => Err(CreateError::InitGone),
-        (Err(cause), Ok(())) => Err(failed("hear from init")(cause)),
+        (Err(cause), Ok(())) => Err(failed("read init's status")(cause)),
     }
 }
 
-/// Sets how likely the kernel is to kill init when memory runs out. Without this, init would keep the agent's value,
-/// which it has inherited. To lower the value takes a capability that not every node's root has; then it stays as it
-/// is.
+/// Sets init's `oom_score_adj`, which it would otherwise inherit from the agent. Lowering the score requires
+/// a capability that host root may lack, in which case it is left unchanged.
 fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), CreateError> {
     let wanted = bundle.spec.process().as_ref().and_then(Process::oom_score_adj).unwrap_or(0);
     match fs::write(format!("/proc/{pid}/oom_score_adj"), wanted.to_string()) {
@@ -164,7 +165,7 @@ fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), CreateError> {
     }
 }
 
-/// The mounts made outside, as far as they are known before init has looked at `/proc`.
+/// Lists the external mounts among `steps`. Masked paths are added later, after init has inspected `/proc`.
 fn externals(steps: &[Step]) -> Vec<External> {
     let external = |step: &Step| match step.what {
         What::Attach(backing) => Some(External { path: step.destination.clone(), backing, staged: None }),
@@ -174,10 +175,10 @@ fn externals(steps: &[Step]) -> Vec<External> {
 }
 
 impl Gate {
-    /// Lets init execute its program, and returns when it has.
+    /// Lets init exec the container's command, and waits until it has.
     pub(super) fn open(self) -> Result<(), CreateError> {
-        self.0.send(&Cue::Go).map_err(failed("open the gate"))?;
-        match self.0.receive::<Report>().map_err(failed("hear from init"))? {
+        self.0.send(&Cue::Go).map_err(failed("send the start request to init"))?;
+        match self.0.receive::<Report>().map_err(failed("read init's status"))? {
             // The exec closed the socket.
             None => Ok(()),
             Some(Report::Failed { refusal }) => Err(refusal.into()),

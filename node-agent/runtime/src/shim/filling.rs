@@ -1,13 +1,16 @@
-//! Memory that a restored container gets from a store, by way of a pager: a forked copy of the shim.
+//! Lazy page loading for a restored container. The pager, a fork of the shim, serves its memory from a page
+//! store.
 //!
 //! ```text
-//! restore (with descriptors) ─► hook post-restore: the pager starts, has all memory in its hands ─► held, runs ─► filled
-//!                                    '── can't: refused, nothing has run            killed, with the reason ──'
+//! restore (with descriptors) ─► post-restore hook: pager starts, takes over all memory ─► held, running ─►
+//! all pages loaded
+//!                                    '── failure: restore rejected, nothing has run      '── failure: killed, with the reason
 //! ```
 //!
-//! What the store lacks, the pager asks an agent for. The shim gives the agent's connection to the pager.
+//! The pager requests pages missing from the store from the agent, over a connection that the shim hands to
+//! it.
 //!
-//! A container without its pager is killed, because its threads would wait for ever.
+//! If the pager fails, the container is killed, because its threads would block on page faults forever.
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 
@@ -20,64 +23,65 @@ use super::{Shim, complain};
 use crate::protocol::Event;
 use crate::state::Phase;
 
-/// How far the container's memory has been restored.
+/// The progress of loading a restored container's memory pages.
 #[derive(Debug, Default)]
 pub(super) struct Filling {
-    /// What came with the request.
+    /// The page store received with the restore request, until the pager starts.
     memory: Option<SealedStore>,
-    /// An agent that came before the pager.
+    /// An agent connection that arrived before the pager started.
     line: Option<OwnedFd>,
     pager: Option<Pager>,
-    /// The pager has all memory in its hands.
+    /// Whether the pager has taken over page faults for all of the container's memory.
     ready: bool,
-    /// Why the container can't go on.
+    /// The pager's error message, if it has failed.
     failed: Option<String>,
 }
 
 impl Filling {
-    /// Keeps the descriptors of a store, if that is what these are.
+    /// Stores the page store that `fds` describe. Empty `fds` mean that there is none.
     pub(super) fn take(&mut self, fds: Vec<OwnedFd>) -> Result<(), UnsealError> {
         self.memory = if fds.is_empty() { None } else { Some(SealedStore::from_fds(fds)?) };
         Ok(())
     }
 
-    /// Whether an agent could be of use.
+    /// Whether pages may still be missing, so that an agent connection to supply them is useful.
     pub(super) fn takes_supplies(&self) -> bool {
         self.memory.is_some() || self.pager.is_some()
     }
 
-    /// Gives an agent's connection to the pager.
+    /// Hands an agent's connection to the pager, or keeps it until the pager starts.
     pub(super) fn supply(&mut self, line: OwnedFd) {
         let Some(pager) = &self.pager else { return self.line = Some(line) };
         if let Err(cause) = pager.connect(line) {
-            complain("give the pager an agent's connection", &cause);
+            complain("failed to pass the agent's connection to the pager", &cause);
         }
     }
 
-    /// What to wait for.
+    /// The pager's descriptors for the event loop to poll.
     pub(super) fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.pager.iter().flat_map(Pager::descriptors)
     }
 
-    /// Whether the container can't go on.
+    /// Whether the pager has failed, which is fatal for the container.
     pub(super) fn has_failed(&self) -> bool {
         self.failed.is_some()
     }
 
-    /// Why the container was killed, if it was for lack of memory.
+    /// Takes the pager's error message, if it has failed.
     pub(super) fn reason(&mut self) -> Option<String> {
         self.failed.take()
     }
 
-    /// The same for CRIU.
+    /// Takes the pager's error as a rejection of the current CRIU hook.
     pub(super) fn refusal(&mut self) -> Option<Refused> {
         self.reason().map(Refused::because)
     }
 }
 
 impl Shim {
-    /// Starts the pager, if there is memory for it, and waits until it has all processes in its hands. None has run.
-    /// If the memory `is_compared` before the container runs, this waits until the pager has filled in all of it.
+    /// Starts the pager, if a page store was provided, and waits until it has taken over the memory of all
+    /// processes, before any of them runs. If `is_compared` is set, waits until all pages are loaded so that
+    /// they can be verified.
     pub(super) fn begin_filling(&mut self, is_compared: bool) -> Answer {
         let Some(memory) = self.filling.memory.take() else { return Ok(()) };
         let pids = self.bundle.cgroup.pids().map_err(|error| Refused::because(chain(&error)))?;
@@ -93,14 +97,14 @@ impl Shim {
         self.filling.refusal().map_or(Ok(()), Err)
     }
 
-    /// Hears what the pager has to say.
+    /// Handles a report from the pager.
     pub(super) fn on_pager(&mut self) {
         match self.filling.pager.as_mut().and_then(Pager::report) {
             None => {}
             Some(Report::Ready) => self.filling.ready = true,
             Some(Report::Filled { pages, faults, ms }) => {
                 self.filling.pager = None;
-                // The end of the container is the end of its memory, too, and has been told already.
+                // The pager also finishes when the container exits, which has already been reported.
                 if self.state.phase != Phase::Exited {
                     self.state.filling = false;
                     self.record();
@@ -115,13 +119,13 @@ impl Shim {
         }
     }
 
-    /// Held: the answer is no. Running: killed.
+    /// Aborts a restore in progress, or kills a running container, after the pager has failed.
     fn stop_for_lack_of_memory(&mut self) {
         match self.state.phase {
             Phase::Restoring => self.restore_verdict = Some(false),
             Phase::Running => {
                 if let Err(error) = self.bundle.cgroup.kill_all() {
-                    complain("kill a container without its memory", &error);
+                    complain("failed to kill the container after its pager failed", &error);
                 }
             }
             Phase::Empty | Phase::Prepared | Phase::Created | Phase::Exited => {}

@@ -1,7 +1,7 @@
-//! The pipe that is the standard input of a container with `stdin: true` and without a terminal.
+//! The stdin pipe of a container that has `stdin: true` and no terminal.
 //!
-//! The shim keeps both ends, so the input never ends, whoever attaches and leaves. CRIU doesn't restore the contents of a pipe
-//! that comes from outside. So what the container hasn't read yet moves in a file beside the log.
+//! The shim holds both ends, so the container never sees EOF when clients detach. CRIU does not restore the
+//! contents of an external pipe, so unread input is migrated in a file next to the log.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -16,16 +16,16 @@ use super::output::hand_over;
 #[derive(Debug)]
 pub(super) struct Input {
     reader: OwnedFd,
-    /// Doesn't block.
+    /// The non-blocking write end.
     writer: File,
-    /// The file for what the container hasn't read.
+    /// The file that holds unread input during a migration.
     unread: PathBuf,
-    /// Whether this shim has written that file. Then the pipe still has the same bytes.
+    /// Whether this shim wrote the `unread` file, in which case the pipe still contains the same bytes.
     is_source: bool,
 }
 
 impl Input {
-    /// Makes the pipe. Also returns the container's end, which belongs to `owner`.
+    /// Creates the pipe. Also returns the container's end, which is owned by `owner`.
     pub(super) fn new(owner: u32, unread: PathBuf) -> io::Result<(Self, OwnedFd)> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
         rustix::io::ioctl_fionbio(&writer, true)?;
@@ -38,7 +38,7 @@ impl Input {
         self.writer.as_fd()
     }
 
-    /// Copies the pipe's contents to the file, and leaves them in the pipe.
+    /// Copies the pipe's unread contents to the `unread` file without consuming them.
     pub(super) fn put_aside(&mut self) -> io::Result<()> {
         self.is_source = true;
         let (copy, into_copy) = pipe_with(PipeFlags::CLOEXEC)?;
@@ -51,7 +51,7 @@ impl Input {
         }
     }
 
-    /// Puts into the pipe what another shim has put aside, and removes the file.
+    /// Refills the pipe with input saved by another shim, and removes the `unread` file.
     pub(super) fn take_up(&mut self) -> io::Result<()> {
         let unread = match fs::read(&self.unread) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),

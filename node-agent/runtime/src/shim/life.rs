@@ -1,4 +1,5 @@
-//! The container's own events: its exit, and the freezing that lease and agent ask for.
+//! Container lifecycle in the shim: handling the exit, and freezing on lease expiry or at the agent's
+//! request.
 
 use crate::state::{Exit, Phase, exit_of, sync_state};
 use dray_linux::clock::unix_ms;
@@ -13,23 +14,23 @@ use crate::cgroup::CgroupError;
 use crate::protocol::Event;
 use crate::sys::set_link;
 
-/// How long after its end a container's exit may still be lost to a power failure.
+/// Delay before a container's exit state is synced to disk. A power failure within this window can lose it.
 const SYNC_AFTER: Duration = Duration::from_millis(20);
 
-/// After this time the shim tries again to freeze a container whose lease has run out.
+/// Interval between attempts to freeze a container whose lease has expired.
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Shim {
-    /// Reaps init. Its pid namespace is empty by now, so the output ends here.
+    /// Reaps init and records the exit. Init's PID namespace is empty by now, so no more output follows.
     pub(super) fn on_init_exit(&mut self) {
         let Some(init) = self.init.take() else { return };
         self.gate = None;
         let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
-        // In a shared pid namespace the kernel doesn't kill the other processes.
+        // In a shared PID namespace, init's exit does not kill the container's other processes.
         if self.bundle.role.shares() == Some(Shares::Processes)
             && let Err(error) = self.bundle.cgroup.kill_all()
         {
-            complain("kill what is left of the container", &error);
+            complain("failed to kill the container's remaining processes", &error);
         }
         let reason = self.filling.reason();
         self.finish(status.as_ref().map_or((255, None), exit_of), reason);
@@ -40,16 +41,16 @@ impl Shim {
         if let Some(init) = self.init.take()
             && let Err(errno) = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED)
         {
-            complain("reap init", &std::io::Error::from(errno));
+            complain("failed to reap init", &std::io::Error::from(errno));
         }
     }
 
-    /// Records the end of the container. `error` says why it never ran, or could not run on.
+    /// Records the container's exit. `error` is the reason it failed to start or had to be killed.
     pub(super) fn finish(&mut self, (code, signal): (i32, Option<i32>), error: Option<String>) {
         if let Some(output) = &mut self.output
             && let Err(cause) = output.drain()
         {
-            complain("write the log", &cause);
+            complain("failed to write the log", &cause);
         }
         if let Some(mut output) = self.output.take() {
             output.listeners.tell_exit(code);
@@ -61,58 +62,58 @@ impl Shim {
         self.state.held = None;
         self.state.filling = false;
         self.state.exit = Some(exit.clone());
-        // Every process that asks finds it from now on; a power loss could still undo it for a moment, see
-        // [`SYNC_AFTER`].
+        // The exit is now visible to readers, but not durable until [`SYNC_AFTER`] has passed.
         self.record();
         self.tell(&Event::Exited { exit });
         self.sync_soon();
     }
 
-    /// Has the loop put the record on disk shortly. Not at once: a sync takes milliseconds, and the agent that has just
-    /// been told may want to delete it all.
+    /// Schedules a sync of the persisted state. It is deferred because a sync takes milliseconds, and the
+    /// agent may delete the container right away.
     fn sync_soon(&mut self) {
         self.unsynced = true;
         if let Err(cause) = self.sync.set(Some(SYNC_AFTER)) {
-            complain("set the timer", &cause);
+            complain("failed to set the timer", &cause);
             self.sync_now();
         }
     }
 
-    /// Puts the record on disk, if it isn't.
+    /// Syncs the persisted state to disk if a sync is pending.
     pub(super) fn sync_now(&mut self) {
         if self.unsynced {
             self.unsynced = false;
             if let Err(error) = sync_state(&self.dir) {
-                complain("write the record to the disk", &error);
+                complain("failed to sync the state to disk", &error);
             }
         }
         if let Err(cause) = self.sync.set(None) {
-            complain("set the timer", &cause);
+            complain("failed to set the timer", &cause);
         }
     }
 
-    /// The lease ran out: freezes what runs.
+    /// Freezes the container because its lease has expired, and schedules a retry on failure.
     pub(super) fn on_lease_end(&mut self) {
         let again = match self.fence() {
             Ok(()) => None,
             Err(error) => {
-                complain("freeze the container at the end of its lease", &error);
+                complain("failed to freeze the container after its lease expired", &error);
                 Some(FENCE_RETRY_INTERVAL)
             }
         };
         if let Err(cause) = self.lease.set(again) {
-            complain("set the timer", &cause);
+            complain("failed to set the timer", &cause);
         }
     }
 
     fn fence(&mut self) -> Result<(), CgroupError> {
         let frozen = match self.state.phase {
             Phase::Empty | Phase::Prepared | Phase::Exited => return Ok(()),
-            // Nothing of it has run, and nothing will: the hook is answered with no.
+            // No process has run yet, and none will, because the CRIU hook will be rejected.
             Phase::Restoring => Ok(()),
             Phase::Created | Phase::Running => self.bundle.cgroup.freeze(),
         };
-        // Also after a timeout: that freeze completes when the disk answers, and the next lease must undo it.
+        // Mark as fenced even after a timeout: the freeze completes once the disk responds, and the next
+        // lease must undo it.
         if !self.state.fenced {
             self.set_link(false);
             self.state.fenced = true;
@@ -122,7 +123,7 @@ impl Shim {
         frozen
     }
 
-    /// Thaws, if nothing else wants the container frozen.
+    /// Lifts the fence, and thaws the container unless it is paused or being restored.
     pub(super) fn unfence(&mut self) -> Result<(), CgroupError> {
         if !self.state.fenced {
             return Ok(());
@@ -137,25 +138,25 @@ impl Shim {
         Ok(())
     }
 
-    /// Connects the container to the node's network, or cuts it off. Its kernel would still acknowledge what arrives, and who has sent
-    /// that would wait for an answer for ever.
+    /// Sets the container's host-side interface up or down. While a container is frozen, the kernel would
+    /// still ACK incoming data, leaving peers waiting forever for a response.
     fn set_link(&self, up: bool) {
         if let Some(link) = &self.bundle.link
             && let Err(cause) = set_link(link, up)
         {
-            complain("change the container's link", &cause);
+            complain("failed to change the state of the container's network interface", &cause);
         }
     }
 
-    /// Leaves the freezer to the agent.
+    /// Hands control of the freezer to the agent.
     pub(super) fn hold(&mut self) {
         self.state.paused = true;
         self.record();
     }
 
-    /// Freezes for the agent.
+    /// Freezes the container at the agent's request.
     pub(super) fn pause(&mut self) -> Result<(), CgroupError> {
-        // Recorded first: what is frozen for a reason must never be thawed for the lack of one.
+        // Persist the pause first, so a frozen container is never thawed because the reason is missing.
         self.hold();
         self.bundle.cgroup.freeze()
     }
@@ -163,7 +164,7 @@ impl Shim {
     /// Undoes [`Shim::pause`] and [`Shim::put_aside`].
     pub(super) fn resume(&mut self) -> Result<(), CgroupError> {
         if let Err(cause) = self.take_up() {
-            complain("open the log again", &cause);
+            complain("failed to reopen the log", &cause);
         }
         if !self.state.fenced {
             self.bundle.cgroup.thaw()?;

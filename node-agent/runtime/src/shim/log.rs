@@ -1,11 +1,11 @@
-//! A container's log: JSON lines, in files that follow each other.
+//! A container's log: JSON lines in rotated files.
 //!
-//! All files together are one row of bytes, whose beginning is removed when there are too many. A file is named after
-//! its place in that row (`00000000000001048501.log`), and only the last one grows. So a file is the same on every node
-//! that the container comes to, and a line can be found again by its place.
+//! The files form one logical byte stream, and the oldest are deleted when there are too many. Each file is
+//! named after its starting offset (`00000000000001048501.log`), and only the last one grows. A file is
+//! therefore identical on every node that the container migrates to, and an offset identifies a line.
 //!
-//! A line is `{"t":"2026-01-31T12:00:00.000000Z","s":"stdout","m":"text"}`, with `"p":true` if no line break follows the
-//! text. If the bytes are not UTF-8, `"b"` has them in Base64, and `"m"` is empty.
+//! A record is `{"t":"2026-01-31T12:00:00.000000Z","s":"stdout","m":"text"}`, with `"p":true` for a partial
+//! line without a newline. Output that is not UTF-8 is stored as Base64 in `"b"`, and `"m"` is empty.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -20,11 +20,7 @@ use serde::Serialize;
 
 use crate::bundle::LogLimits;
 
-/// Lists the files of the log in a directory by their places in the log, the oldest first. Without such a directory
-/// there are no files.
-///
-/// # Errors
-/// When the directory can't be listed.
+/// Lists the log files in `dir`, keyed by starting offset. Empty if the directory does not exist.
 pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -41,7 +37,7 @@ pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     Ok(files)
 }
 
-/// One line of the log.
+/// One JSON line of a container's log.
 #[derive(Debug, Serialize)]
 struct Record<'a> {
     t: &'a str,
@@ -53,23 +49,24 @@ struct Record<'a> {
     p: bool,
 }
 
-/// The open log.
+/// Writes and rotates a container's log.
 #[derive(Debug)]
 pub(super) struct Log {
     dir: PathBuf,
     limits: LogLimits,
-    /// The last file, which grows.
+    /// The current log file.
     file: File,
-    /// The last file's place in the log.
+    /// The starting offset of the current file.
     begins: u64,
     written: u64,
     pending: Vec<u8>,
-    /// Whether the last record has only a part of a line.
+    /// Whether the last record was a partial line.
     within_line: bool,
 }
 
 impl Log {
-    /// Opens the log in `dir`, going on where an earlier shim stopped, here or on another node. Only root can read it.
+    /// Opens the log in `dir` and appends to any existing files, which may come from another node. Only root
+    /// can read the log.
     pub(super) fn open(dir: &Path, limits: LogLimits) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(0o700))?;
@@ -89,18 +86,18 @@ impl Log {
         })
     }
 
-    /// Opens the log again, because files of another node have been put there.
+    /// Reopens the log after files from another node have been copied into its directory.
     pub(super) fn reopen(&mut self) -> io::Result<()> {
         *self = Self::open(&self.dir, self.limits)?;
         Ok(())
     }
 
-    /// Names a file beside the log, which moves together with it.
+    /// Returns the path of a file in the log directory, which migrates together with the log.
     pub(super) fn beside(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// Adds one line, which [`Log::flush`] writes.
+    /// Buffers one record until [`Log::flush`].
     pub(super) fn push(&mut self, stream: &'static str, text: &[u8], goes_on: bool) -> io::Result<()> {
         let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
         let m = str::from_utf8(text).unwrap_or_default();
@@ -108,7 +105,8 @@ impl Log {
         let time = format_rfc3339_micros(SystemTime::now()).to_string();
         serde_json::to_writer(&mut self.pending, &Record { t: &time, s: stream, m, b, p: goes_on })?;
         self.pending.push(b'\n');
-        // A file may grow to twice its size to end a line. So removing the oldest file leaves no half line.
+        // A file may grow to twice its limit to complete a line, so that deleting the oldest file does not
+        // leave half a line.
         let most = self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
         self.within_line = goes_on;
         if self.written + self.pending.len() as u64 > most && self.written + before as u64 > 0 {
@@ -120,11 +118,11 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the lines that were added.
+    /// Writes the buffered records.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let pending = std::mem::take(&mut self.pending);
         if let Err(cause) = self.file.write_all(&pending) {
-            // A disk that is full may have taken a part of it: the next line would go on where that ends.
+            // Truncate a partial write (for example on a full disk), which would corrupt the next record.
             self.file.set_len(self.written)?;
             return Err(cause);
         }
@@ -132,7 +130,7 @@ impl Log {
         Ok(())
     }
 
-    /// Begins another file, and removes the oldest if there are too many.
+    /// Starts a new file and deletes the oldest ones if there are too many.
     fn rotate(&mut self) -> io::Result<()> {
         let begins = self.begins + self.written;
         self.file = open_file(&self.dir, begins)?;
@@ -151,7 +149,7 @@ fn open_file(dir: &Path, begins: u64) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    /// A directory, and a log in it.
+    /// Opens a log in a temporary directory.
     fn begin(limits: LogLimits) -> (tempfile::TempDir, Log) {
         let dir = tempfile::tempdir().expect("a directory");
         let log = Log::open(dir.path(), limits).expect("open");
@@ -165,7 +163,7 @@ mod tests {
         log.flush().expect("flush");
     }
 
-    /// Each file's place and content.
+    /// Returns each log file's starting offset and content.
     fn read(dir: &Path) -> Vec<(u64, String)> {
         let files = log_files(dir).expect("list").into_iter();
         files.map(|(begins, path)| (begins, fs::read_to_string(path).expect("a log file"))).collect()
@@ -181,7 +179,7 @@ mod tests {
             assert_eq!(
                 pair[0].0 + pair[0].1.len() as u64,
                 pair[1].0,
-                "each begins where the one before ends"
+                "file offsets must be contiguous"
             );
         }
         for (begins, text) in &files {

@@ -1,9 +1,9 @@
-//! A container's standard output and error: from its pipes into its log, line by line.
+//! Copies a container's stdout and stderr from their pipes into its log, line by line.
 //!
-//! A container with a terminal has one stream, which is read from the terminal's master.
+//! A container with a terminal has a single stream, read from the PTY master.
 //!
-//! Two pipes have no common order. But epoll(7) lists them in the order in which they became readable, and they are read in this
-//! order. Only a program that changes between the streams twice before the shim has read can have its lines overtake each other.
+//! Two pipes have no common ordering, but they are read in the order in which epoll(7) reports them readable.
+//! Lines are reordered only if the container switches streams twice before the shim reads.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -19,16 +19,18 @@ use super::attached::{Heard, Listeners};
 use super::input::Input;
 use super::log::Log;
 
-/// A longer line takes several records of the log.
+/// Maximum text length of a log record. Longer lines are split into several records.
 pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// How many times one stream is read before the other has its turn. That empties a pipe of the usual size.
+/// Maximum consecutive reads from one stream before switching to the other. Enough to drain a pipe of default
+/// size.
 const READS_IN_A_ROW: usize = 8;
 
-/// Edge-triggered, so that a pipe that was emptied loses its place in the order.
+/// Epoll flags for the output pipes. Edge-triggered, so that a drained pipe loses its position in the ready
+/// list.
 const WRITTEN: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
 
-/// The container's ends of its pipes.
+/// The container's ends of its stdio pipes.
 #[derive(Debug)]
 pub(super) struct ContainerEnds {
     pub stdin: Option<OwnedFd>,
@@ -36,16 +38,16 @@ pub(super) struct ContainerEnds {
     pub stderr: OwnedFd,
 }
 
-/// Our ends, and the log they go to.
+/// The shim's ends of a container's stdio, and the log that receives the output.
 #[derive(Debug)]
 pub(super) struct Output {
     streams: Vec<Stream>,
-    /// An epoll instance with the open streams, by index.
+    /// An epoll instance that watches the open streams, keyed by index.
     written: OwnedFd,
     log: Log,
     buffer: Vec<u8>,
     input: Option<Input>,
-    /// The master of the container's terminal.
+    /// The container's PTY master, if it has a terminal.
     pub terminal: Option<OwnedFd>,
     pub listeners: Listeners,
 }
@@ -54,14 +56,14 @@ pub(super) struct Output {
 struct Stream {
     name: &'static str,
     pipe: File,
-    /// The line that isn't finished.
+    /// The incomplete last line.
     partial: Vec<u8>,
     open: bool,
 }
 
 impl Output {
-    /// Makes two pipes. The container's ends belong to `owner`, and any of the container's users may open them again
-    /// (`/dev/stdout` does that).
+    /// Creates the stdout and stderr pipes. The container's ends are owned by `owner`, and any container user
+    /// may reopen them (as `/dev/stdout` does).
     pub(super) fn new(log: Log, owner: u32) -> io::Result<(Self, ContainerEnds)> {
         let (stdout_pipe, stdout) = pipe(owner)?;
         let (stderr_pipe, stderr) = pipe(owner)?;
@@ -85,14 +87,15 @@ impl Output {
         Ok((output, ContainerEnds { stdin: None, stdout, stderr }))
     }
 
-    /// Makes a pipe for standard input, and returns the container's end.
+    /// Creates the stdin pipe and returns the container's end.
     pub(super) fn open_input(&mut self, owner: u32) -> io::Result<OwnedFd> {
         let (input, theirs) = Input::new(owner, self.log.beside("stdin"))?;
         self.input = Some(input);
         Ok(theirs)
     }
 
-    /// Reads standard output from the terminal from now on, if there is one. The container must have opened the terminal.
+    /// Switches stdout to the PTY master, if there is one. The container must already have opened the
+    /// terminal.
     pub(super) fn read_terminal(&mut self) -> io::Result<()> {
         let Some(master) = &self.terminal else { return Ok(()) };
         rustix::io::ioctl_fionbio(master, true)?;
@@ -104,42 +107,42 @@ impl Output {
         Ok(epoll::add(&self.written, &self.streams[0].pipe, key(0), WRITTEN)?)
     }
 
-    /// Where the container's input is written: its terminal or its pipe.
+    /// The descriptor for writing to the container's stdin: its PTY master or its pipe.
     pub(super) fn input(&self) -> Option<BorrowedFd<'_>> {
         self.terminal.as_ref().map(AsFd::as_fd).or(self.input.as_ref().map(Input::writer))
     }
 
-    /// A descriptor that is readable when [`Output::serve`] has something to do.
+    /// A descriptor that is readable when [`Output::serve`] has output to process.
     pub(super) fn written(&self) -> BorrowedFd<'_> {
         self.written.as_fd()
     }
 
-    /// Brings what the container has written into the log.
+    /// Copies the container's available output into the log.
     pub(super) fn serve(&mut self) -> io::Result<()> {
         let mut read = Ok(());
         for index in self.in_order()? {
-            // Also after an error: epoll doesn't list a stream twice.
+            // Continue after an error, because edge-triggered epoll will not report the stream again.
             read = read.and(self.read_turn(index));
         }
         read.and(self.log.flush())
     }
 
-    /// Takes all that is left, when the container is gone.
+    /// Copies all remaining output into the log after the container has exited.
     pub(super) fn drain(&mut self) -> io::Result<()> {
         self.read_all()?;
         (0..self.streams.len()).try_for_each(|index| self.end_line(index))?;
         self.log.flush()
     }
 
-    /// The container is frozen: takes what is in the pipes, and puts lines that it hasn't ended beside the log. Whoever lets
-    /// it go on, here or on another node, begins with [`Output::take_up`].
+    /// Drains the pipes of a frozen container and saves incomplete lines and unread input next to the log.
+    /// Call [`Output::take_up`] before resuming the container, on this node or another.
     pub(super) fn put_aside(&mut self) -> io::Result<()> {
         self.read_all()?;
         self.log.flush()?;
         for stream in self.streams.iter_mut().filter(|stream| !stream.partial.is_empty()) {
             let path = self.log.beside(stream.name);
             if let Err(cause) = fs::write(&path, &stream.partial) {
-                // It stays with us; a part of it beside the log would come twice.
+                // The line stays in memory. Remove the partial file so that it is not logged twice.
                 let _gone_or_never_there = fs::remove_file(&path);
                 return Err(cause);
             }
@@ -148,7 +151,7 @@ impl Output {
         self.input.as_mut().map_or(Ok(()), Input::put_aside)
     }
 
-    /// Goes on with the log and the lines that are there.
+    /// Reopens the log and reloads the incomplete lines and input saved by [`Output::put_aside`].
     pub(super) fn take_up(&mut self) -> io::Result<()> {
         self.log.reopen()?;
         for stream in &mut self.streams {
@@ -162,7 +165,7 @@ impl Output {
         self.input.as_mut().map_or(Ok(()), Input::take_up)
     }
 
-    /// The streams that have something to read. The one that was written to first comes first.
+    /// Returns the indices of the readable streams, in the order in which they became readable.
     fn in_order(&self) -> io::Result<Vec<usize>> {
         let mut events = Vec::with_capacity(self.streams.len());
         epoll::wait(&self.written, spare_capacity(&mut events), Some(&Timespec::default()))?;
@@ -181,16 +184,16 @@ impl Output {
         let mut reads = (0..READS_IN_A_ROW).map(|_| self.read_once(index));
         let last = reads.find(|read| !matches!(read, Ok(LINE_BYTES_MAX)));
         if self.streams[index].open {
-            // If something is left in the pipe, this lists the pipe again.
+            // Re-arm, so that epoll reports the pipe again if data remains.
             epoll::modify(&self.written, &self.streams[index].pipe, key(index), WRITTEN)?;
         }
         last.transpose().map(drop)
     }
 
-    /// Returns how many bytes were there.
+    /// Reads once from a stream and returns the number of bytes read.
     fn read_once(&mut self, index: usize) -> io::Result<usize> {
         let stream = &mut self.streams[index];
-        // A terminal that everybody has closed gives an error instead of an end.
+        // A PTY master returns EIO instead of EOF once all slaves are closed.
         let ended =
             |cause: io::Error| if cause.raw_os_error() == Some(libc::EIO) { Ok(0) } else { Err(cause) };
         match stream.pipe.read(&mut self.buffer).or_else(ended) {
@@ -223,7 +226,7 @@ impl Output {
 }
 
 impl Stream {
-    /// Splits `bytes` into lines.
+    /// Splits `bytes` into lines and appends them to the log.
     fn take(&mut self, bytes: &[u8], log: &mut Log) -> io::Result<()> {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             let (text, ends) = match piece.strip_suffix(b"\n") {
@@ -245,7 +248,7 @@ impl Stream {
     }
 }
 
-/// Where to split a line that is too long for one record: not within a character of UTF-8.
+/// Returns where to split an overlong line without breaking a UTF-8 character.
 fn cut(line: &[u8]) -> usize {
     (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX).rfind(|at| line[*at] & 0xc0 != 0x80).unwrap_or(LINE_BYTES_MAX)
 }
@@ -254,7 +257,7 @@ fn key(index: usize) -> epoll::EventData {
     epoll::EventData::new_u64(index as u64)
 }
 
-/// Our end, which doesn't block, and the container's.
+/// Creates an output pipe and returns the shim's non-blocking end and the container's end.
 fn pipe(owner: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let (ours, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
     rustix::io::ioctl_fionbio(&ours, true)?;
@@ -262,13 +265,13 @@ fn pipe(owner: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((ours, theirs))
 }
 
-/// Gives a pipe to the container's root, and lets all of the container's users open it.
+/// Changes a pipe's owner to the container's root and lets all container users open it.
 pub(super) fn hand_over(pipe: &OwnedFd, owner: u32) -> io::Result<()> {
     fchown(pipe, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)))?;
     Ok(fchmod(pipe, Mode::from_raw_mode(0o666))?)
 }
 
-/// What a checkpoint knows a pipe by.
+/// Returns a pipe's inode, by which a checkpoint identifies it.
 pub(super) fn pipe_inode(fd: BorrowedFd<'_>) -> io::Result<u64> {
     Ok(rustix::fs::fstat(fd)?.st_ino)
 }
@@ -287,7 +290,7 @@ mod tests {
         Output::new(log, 0).expect("pipes")
     }
 
-    /// The lines of a log.
+    /// Reads all records of a log.
     fn read(dir: &Path) -> Vec<serde_json::Value> {
         let files = log_files(dir).expect("list").into_values();
         let text: String = files.map(|path| fs::read_to_string(path).expect("log")).collect();
@@ -323,18 +326,18 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut source, ends) = begin(dir.path());
         let mut stdout = File::from(ends.stdout);
-        // Half of a character, too, and more than is read at a time.
+        // Include half a UTF-8 character, and more data than one read returns.
         let long = "x".repeat(LINE_BYTES_MAX / 2);
         stdout.write_all(format!("{long}\n{long}\n{long}\nbe").as_bytes()).expect("write");
         stdout.write_all(&"ü".as_bytes()[..1]).expect("write");
-        source.put_aside().expect("put aside");
+        source.put_aside().expect("save pending output");
         assert_eq!(messages(&read(dir.path())), [&long; 3]);
 
         let (mut target, ends) = begin(dir.path());
-        target.take_up().expect("take up");
+        target.take_up().expect("restore pending output");
         File::from(ends.stdout).write_all(&[&"ü".as_bytes()[1..], b"gun\n"].concat()).expect("write");
         target.drain().expect("drain");
-        // It is killed once it runs elsewhere.
+        // The source container is killed once the task runs on the target.
         drop(stdout);
         source.drain().expect("drain");
         assert_eq!(messages(&read(dir.path()))[3..], ["beügun"]);

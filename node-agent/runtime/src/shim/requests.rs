@@ -1,4 +1,4 @@
-//! Answers the agent.
+//! Handles the agent's requests in the shim.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,12 +15,12 @@ use container_checkpoint::chain;
 use dray_linux::clock::{boot_ms, unix_ms};
 
 impl Shim {
-    /// Reads one request and answers it; a subscriber is kept.
+    /// Reads one request from `peer` and replies. Streaming requests keep the connection open.
     pub(super) fn on_request(&mut self, peer: Channel) {
         let (request, fds) = match peer.receive_with::<Request>() {
             Ok((Some(request), fds)) => (request, fds),
             Ok((None, _)) => return,
-            Err(cause) => return complain("read a request", &cause),
+            Err(cause) => return complain("failed to read a request", &cause),
         };
         if request == Request::Subscribe {
             let state = Event::State { state: Box::new(self.state.clone()) };
@@ -46,7 +46,7 @@ impl Shim {
             Err(refusal) => Reply::Refused { refusal },
         };
         if let Err(cause) = peer.send(&reply) {
-            complain("answer a request", &cause);
+            complain("failed to reply to a request", &cause);
         }
     }
 
@@ -76,7 +76,7 @@ impl Shim {
             Request::Lease { until_ms } => self.set_lease(until_ms),
             Request::Restore => self.begin_restore(fds),
             Request::Attach => Err(gone("attach")),
-            Request::Supply => Err(gone("supply")),
+            Request::Supply => Err(gone("supply pages")),
             Request::Answer { hook, proceed } => self.answer(hook, proceed),
             Request::Shutdown => self.shutdown(),
             Request::Destroy => {
@@ -86,7 +86,7 @@ impl Shim {
         }
     }
 
-    /// Refuses unless the container is in `wanted`.
+    /// Rejects `request` unless the container is in the phase `wanted`.
     pub(super) fn require(&self, request: &str, wanted: Phase) -> Result<(), Refusal> {
         if self.state.phase == wanted {
             return Ok(());
@@ -124,12 +124,12 @@ impl Shim {
         self.state.phase = Phase::Created;
         self.init = Some(waiting.pidfd);
         self.gate = Some(waiting.gate);
-        // What making it took isn't needed any more.
+        // Return the memory used during setup to the kernel.
         trim_heap();
         Ok(())
     }
 
-    /// Makes the pipes, and returns the container's ends.
+    /// Opens the log, creates the stdio pipes, and returns the container's ends.
     pub(super) fn open_output(&mut self) -> io::Result<ContainerEnds> {
         let log = Log::open(&self.dir.join("logs"), self.bundle.logs)?;
         let (mut output, mut ends) = Output::new(log, self.bundle.root_id())?;
@@ -143,16 +143,16 @@ impl Shim {
         Ok(ends)
     }
 
-    /// Leaves the log as the container will find it, wherever it goes on.
+    /// Flushes the container's output to the log directory, so that logging can continue on any node.
     fn put_aside(&mut self) -> Result<(), Refusal> {
         if !self.state.paused {
             let reason = "the container may be running".to_owned();
-            return Err(Refusal::Phase { request: "put aside".to_owned(), reason });
+            return Err(Refusal::Phase { request: "flush output".to_owned(), reason });
         }
         self.output.as_mut().map_or(Ok(()), Output::put_aside).map_err(refused)
     }
 
-    /// Goes on with the log as it is found.
+    /// Resumes logging from the current contents of the log directory.
     pub(super) fn take_up(&mut self) -> io::Result<()> {
         self.output.as_mut().map_or(Ok(()), Output::take_up)
     }
@@ -175,12 +175,12 @@ impl Shim {
         }
     }
 
-    /// Init has ended, or is about to: its exit is recorded with the reason.
+    /// Reaps init after a failed start, and records the exit with the error.
     fn start_failed(&mut self, error: CreateError) -> Refusal {
         let refusal = Refusal::from(error);
         let code = if let Refusal::Program { code, .. } = &refusal { *code } else { 125 };
         if let Err(error) = self.bundle.cgroup.kill_all() {
-            complain("kill a container that didn't start", &error);
+            complain("failed to kill the container after a failed start", &error);
         }
         self.reap_init();
         self.finish((code, None), Some(refusal.to_string()));
@@ -188,14 +188,14 @@ impl Shim {
     }
 
     fn signal(&mut self, signal: i32) -> Result<(), Refusal> {
-        let Some(init) = &self.init else { return Err(gone("signal")) };
+        let Some(init) = &self.init else { return Err(gone("send a signal")) };
         send_signal(init.as_fd(), signal).map_err(refused)
     }
 
-    /// Init first: with it goes its whole pid namespace. Then whatever else is in the cgroup.
+    /// Kills init first, which takes down its PID namespace, and then any other process in the cgroup.
     fn kill_all(&mut self) -> Result<(), Refusal> {
         self.gate = None;
-        // CRIU, held or about to be, is told no and kills what it has made.
+        // Reject the current or next CRIU hook, so that CRIU kills the processes that it has restored.
         self.restore_verdict = (self.state.phase == Phase::Restoring).then_some(false);
         if let Some(init) = &self.init {
             match send_signal(init.as_fd(), libc::SIGKILL) {
@@ -221,17 +221,17 @@ impl Shim {
                 self.ending = true;
                 Ok(())
             }
-            Phase::Created | Phase::Running | Phase::Restoring => self.require("shutdown", Phase::Exited),
+            Phase::Created | Phase::Running | Phase::Restoring => self.require("shut down", Phase::Exited),
         }
     }
 }
 
-/// An error of ours as the agent hears it.
+/// Converts an internal error to a [`Refusal`] for the agent.
 pub(super) fn refused(error: impl std::error::Error) -> Refusal {
     Refusal::Failed { message: chain(&error) }
 }
 
-/// There is no process to do it to.
+/// Builds the [`Refusal`] for a request that needs a container process when there is none.
 pub(super) fn gone(request: &str) -> Refusal {
     Refusal::Phase { request: request.to_owned(), reason: "the container has no process".to_owned() }
 }

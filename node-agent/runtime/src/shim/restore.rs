@@ -1,9 +1,10 @@
-//! Restores a container from a checkpoint. CRIU is our child, and the restored init becomes our child when CRIU ends.
+//! Restores a container from a checkpoint. CRIU runs as the shim's child, and the restored init is the shim's
+//! child once CRIU exits.
 //!
-//! Prepared in advance: cgroup, mounts and a CRIU that waits, so that little is left to do while the container is
-//! frozen on both sides. The overlay and the volumes are mounted last, because they are filled until then.
+//! The cgroup, the mounts and a waiting CRIU are prepared in advance to minimize freeze time. The overlay and
+//! volumes are mounted last, because their data is still arriving until then.
 //!
-//! Nothing of the container runs before the agent has answered the hook [`Hook::PostRestore`] with yes.
+//! No container code runs until the agent has approved the [`Hook::PostRestore`] hook.
 
 use container_checkpoint::{Criu, MountSource, RestoreSpec, chain};
 use std::os::fd::{AsFd, OwnedFd};
@@ -35,7 +36,7 @@ use crate::state::{Backing, External, Hook, Phase, ProcessId};
 use crate::sys::trim_heap;
 use dray_linux::clock::unix_ms;
 
-/// A restore that waits for its checkpoint.
+/// A prepared restore that is waiting for its checkpoint data.
 #[derive(Debug)]
 pub(super) struct Restore {
     criu: Prepared,
@@ -43,9 +44,9 @@ pub(super) struct Restore {
     images: PathBuf,
 }
 
-/// A mount can't be put where CRIU will find it.
+/// An error from staging a mount where CRIU expects it.
 #[derive(Debug, Error)]
-#[error("attach a mount at {path} for CRIU")]
+#[error("failed to stage a mount at {path} for CRIU")]
 struct StageError {
     path: PathBuf,
     #[source]
@@ -53,9 +54,9 @@ struct StageError {
 }
 
 impl Shim {
-    /// Makes ready for a checkpoint.
+    /// Prepares a restore: creates the cgroup and stdio, stages the mounts, and starts CRIU.
     pub(super) fn prepare(&mut self, order: &RestoreOrder) -> Result<(), Refusal> {
-        self.require("prepare", Phase::Empty)?;
+        self.require("prepare a restore", Phase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
         check_searchable(&self.run_dir).map_err(refused)?;
         ensure_own_mounts().map_err(refused)?;
@@ -76,7 +77,7 @@ impl Shim {
         Ok(())
     }
 
-    /// The loop runs the restore when this request has been answered.
+    /// Enters [`Phase::Restoring`]. The event loop runs the restore after replying to this request.
     pub(super) fn begin_restore(&mut self, memory: Vec<OwnedFd>) -> Result<(), Refusal> {
         self.require("restore", Phase::Prepared)?;
         self.take_up().map_err(refused)?;
@@ -90,22 +91,22 @@ impl Shim {
         Ok(())
     }
 
-    /// Takes the agent's answer to the hook that is held.
+    /// Handles the agent's reply to the hook at which CRIU is waiting.
     pub(super) fn answer(&mut self, hook: Hook, proceed: bool) -> Result<(), Refusal> {
         if self.state.held != Some(hook) {
-            let reason = format!("{hook:?} isn't held, but {:?}", self.state.held);
-            return Err(Refusal::Phase { request: "answer".to_owned(), reason });
+            let reason = format!("CRIU is not waiting at {hook:?} (current hook: {:?})", self.state.held);
+            return Err(Refusal::Phase { request: "reply to the restore hook".to_owned(), reason });
         }
         if proceed && self.state.fenced {
-            let reason = "the lease has run out".to_owned();
-            return Err(Refusal::Phase { request: "answer".to_owned(), reason });
+            let reason = "the lease has expired".to_owned();
+            return Err(Refusal::Phase { request: "continue the restore".to_owned(), reason });
         }
-        // Without its memory it may not go on; that no stays.
+        // A pager failure overrides the agent's approval.
         self.restore_verdict = Some(proceed && !self.filling.has_failed());
         Ok(())
     }
 
-    /// Restores, to the end: running, or nothing left.
+    /// Runs the restore to completion. Afterwards the container is either running or has no processes.
     pub(super) fn run_restore(&mut self, restore: Restore) {
         let Restore { criu, root, images } = restore;
         self.restoring =
@@ -125,16 +126,16 @@ impl Shim {
                 restored
                     .tightened
                     .iter()
-                    .for_each(|change| complain("restrict the restored container", change));
+                    .for_each(|change| complain("added a restriction to the restored container", change));
             }
             Err(message) => self.restore_failed(message),
         }
     }
 
-    /// A point of CRIU's work. Most pass.
+    /// Handles a CRIU notification. Most need no action.
     fn on_hook(&mut self, notification: Notification, images: &Path, complete_at: &mut Instant) -> Answer {
         let hook = match &notification.event {
-            // The agent connects the network of the main container only.
+            // The agent sets up networking only for the main container.
             CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
                 self.state.init = notification.pid.and_then(ProcessId::of);
                 return Ok(());
@@ -168,16 +169,16 @@ impl Shim {
         self.hold_hook(hook)
     }
 
-    /// Waits for the agent's answer, and goes on serving meanwhile.
+    /// Waits for the agent's reply to `hook`, while continuing to serve requests.
     fn hold_hook(&mut self, hook: Hook) -> Answer {
         let pid = self.state.init.map(|init| init.pid);
-        let pid = pid.ok_or_else(|| Refused::because("CRIU didn't name the restored init"))?;
+        let pid = pid.ok_or_else(|| Refused::because("CRIU did not report the PID of the restored init"))?;
         self.state.held = Some(hook);
         self.record();
         self.tell(&Event::Held { hook, pid });
         while self.restore_verdict.is_none() {
             if self.restoring.as_ref().is_some_and(has_ended) {
-                return Err(Refused::because("CRIU ended while it waited for the agent's answer"));
+                return Err(Refused::because("CRIU exited while waiting for the agent's reply"));
             }
             self.turn().map_err(|error| Refused::because(chain(&error)))?;
         }
@@ -188,22 +189,22 @@ impl Shim {
                 self.restore_verdict = None;
                 Ok(())
             }
-            // A no stays: no later hook may overrule it.
+            // Keep the rejection, so that no later hook can override it.
             Some(false) | None => Err(self.filling.refusal().unwrap_or_else(said_no)),
         }
     }
 
     fn restored(&mut self, pid: i32) {
         let pidfd = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        // Our own child: its pid can't be another's before we have reaped it.
-        let Some(pidfd) = pidfd else { return self.restore_failed("CRIU named no restored init".to_owned()) };
+        // Init is the shim's child, so its PID cannot be reused before it is reaped.
+        let Some(pidfd) = pidfd else { return self.restore_failed("CRIU did not report a valid PID for the restored init".to_owned()) };
         if let Err(error) = die_with_parent(pid) {
-            // It has ended already, or it would outlive us: then the agent, which finds no shim, kills what is in the
-            // cgroup.
-            complain("have the container end with its shim", &error);
+            // Init has exited already, or it may outlive the shim. In that case the agent finds no shim and
+            // kills the cgroup.
+            complain("failed to set the container's parent-death signal", &error);
         }
         if let Some(Err(cause)) = self.output.as_mut().map(Output::read_terminal) {
-            complain("read the container's terminal", &cause);
+            complain("failed to read the container's terminal", &cause);
         }
         self.state.init = ProcessId::of(pid).or(self.state.init);
         self.init = Some(pidfd);
@@ -211,37 +212,37 @@ impl Shim {
         self.state.started_at_ms = Some(unix_ms());
         self.record();
         self.tell(&Event::Restored { pid });
-        // What restoring it took isn't needed any more.
+        // Return the memory used during the restore to the kernel.
         trim_heap();
         if self.state.fenced {
-            // The lease ran out after the last hook.
+            // The lease expired after the last hook.
             self.on_lease_end();
         }
     }
 
-    /// CRIU has killed what it had made; its init is our child to reap.
+    /// Cleans up after a failed restore. CRIU has killed the restored processes, but the shim must reap init.
     fn restore_failed(&mut self, message: String) {
         if let Err(error) = self.bundle.cgroup.kill_all() {
-            complain("kill what is left of a restore", &error);
+            complain("failed to kill the remaining processes of a failed restore", &error);
         }
         if let Some(Ok(Some(init))) = self.state.init.map(Process::open)
             && let Err(cause) = init.kill().and_then(|()| init.wait(std::time::Duration::from_secs(10)))
         {
-            complain("reap a restored init", &cause);
+            complain("failed to reap the restored init", &cause);
         }
         self.tell(&Event::RestoreFailed { message: message.clone() });
         self.finish((255, None), Some(message));
     }
 }
 
-/// Whether the process behind a pidfd has ended.
+/// Whether the process referenced by a pidfd has exited.
 fn has_ended(process: &OwnedFd) -> bool {
     let now = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&now)).is_ok_and(|ended| ended == 1)
 }
 
 fn said_no() -> Refused {
-    Refused::because("the agent refused to go on")
+    Refused::because("the agent aborted the restore")
 }
 
 fn start_criu(
@@ -253,7 +254,7 @@ fn start_criu(
 ) -> Result<Prepared, Refusal> {
     let mut criu = Criu::at(order.criu.clone());
     if let Err(error) = criu.warm() {
-        complain("cache what CRIU knows of the kernel", &error);
+        complain("failed to cache CRIU's kernel feature checks", &error);
     }
     let mount = |external: &External| {
         Some(MountSource { path: external.path.clone(), source: external.staged.clone()? })
@@ -278,19 +279,20 @@ fn start_criu(
     .map_err(refused)
 }
 
-/// CRIU's child enters the container's user namespace before it opens the mounts staged below `run_dir`.
+/// Checks that `run_dir` and its ancestors are world-searchable. CRIU's child enters the container's user
+/// namespace before it opens the mounts staged there.
 fn check_searchable(run_dir: &Path) -> Result<(), StageError> {
     for dir in run_dir.ancestors() {
         let failed = |cause| StageError { path: dir.to_owned(), cause };
         if fs::metadata(dir).map_err(failed)?.permissions().mode() & 0o001 == 0 {
-            let text = "containers' users must be able to search it (chmod 711)";
+            let text = "directory must be searchable by container users (chmod 711)";
             return Err(failed(io::Error::new(io::ErrorKind::PermissionDenied, text)));
         }
     }
     Ok(())
 }
 
-/// Attaches every mount below `run_dir`, where CRIU will bind them from.
+/// Attaches all mounts under `run_dir`, from where CRIU bind-mounts them.
 fn stage(
     run_dir: &Path,
     steps: Steps,
@@ -314,7 +316,7 @@ fn stage(
     let empty_at = dir.join("empty");
     attach(&empty, &empty_at)?;
     for path in masked.iter().map(PathBuf::from) {
-        // What a masked path is, if it is at all, the kernel decides: ours is the one that restores.
+        // Whether a masked path exists, and its type, depend on the kernel of the restoring node.
         let (backing, staged) = match fs::metadata(&path) {
             Ok(found) if found.is_dir() => (Backing::EmptyDir, Some(empty_at.clone())),
             Ok(_file) => (Backing::NullFile, null.clone()),
@@ -325,7 +327,7 @@ fn stage(
     Ok(externals)
 }
 
-/// A mount of its own for `/dev/null`: CRIU takes only mount points.
+/// Stages `/dev/null` as a separate mount, because CRIU accepts only mount points.
 fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, StageError> {
     let failed = |cause: io::Error| StageError { path: at.to_owned(), cause };
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
@@ -334,7 +336,7 @@ fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, StageError> {
     Ok(at.to_owned())
 }
 
-/// Attaches a detached mount at `place`, which is made as needed, privately.
+/// Attaches a detached mount at `place` with private propagation, creating the mount point if needed.
 fn attach(mount: &OwnedFd, place: &Path) -> Result<(), StageError> {
     let attach = || {
         let stat = rustix::fs::fstat(mount)?;
@@ -350,7 +352,7 @@ fn attach(mount: &OwnedFd, place: &Path) -> Result<(), StageError> {
     attach().map_err(|cause| StageError { path: place.to_owned(), cause })
 }
 
-/// Makes the directories where CRIU will find the volumes. Nothing is mounted there yet.
+/// Creates the staging directories for the volumes. Nothing is mounted on them yet.
 fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<External>, StageError> {
     let stage = |(number, path)| {
         let place = volume_place(root, number);
@@ -360,20 +362,20 @@ fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<External
     destinations.into_iter().enumerate().map(stage).collect()
 }
 
-/// Where CRIU finds a volume: beside the root, below the shared mount.
+/// Returns a volume's staging path, next to the root under the shared mount.
 fn volume_place(root: &Path, number: usize) -> PathBuf {
     root.with_file_name(format!("volume-{number}"))
 }
 
-/// Attaches the root and the volumes where CRIU will find them.
+/// Attaches the root filesystem and the volumes at their staging paths.
 fn attach_late((overlay, volumes): &(OwnedFd, Steps), root: &Path) -> Result<(), StageError> {
     attach(overlay, root)?;
     let mut volumes = volumes.mounts.iter().enumerate();
     volumes.try_for_each(|(number, volume)| attach(volume, &volume_place(root, number)))
 }
 
-/// The directory that the root will be mounted at. CRIU may run in a copy of our mount namespace: what is mounted below
-/// a shared mount later still gets there.
+/// Creates the root's mount point under a shared mount. CRIU may run in a copy of the shim's mount namespace,
+/// and shared propagation makes later mounts visible there.
 fn make_shared_root(run_dir: &Path) -> Result<PathBuf, StageError> {
     let shared = run_dir.join("rootfs");
     let root = shared.join("root");

@@ -1,7 +1,7 @@
-//! A timer to wait for beside other events.
+//! A pollable timer based on timerfd.
 //!
-//! It counts the time in which the machine sleeps, because a node that wakes up after the end of a lease must not run
-//! on.
+//! It counts time spent in suspend, so that a node waking after a lease has expired does not keep running its
+//! containers.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,7 +11,7 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-/// Readable once its time has come, until it is set again.
+/// A one-shot timer whose descriptor is readable from its expiry until it is set again.
 #[derive(Debug)]
 pub(super) struct Timer {
     fd: OwnedFd,
@@ -24,24 +24,25 @@ impl AsFd for Timer {
 }
 
 impl Timer {
-    /// A timer that isn't set.
+    /// Creates a disarmed timer.
     pub(super) fn new() -> io::Result<Self> {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         Ok(Self { fd: timerfd_create(TimerfdClockId::Boottime, flags)? })
     }
 
-    /// Sets the time from now, or `None` for never.
+    /// Arms the timer to fire after `duration`. `None` disarms it.
     pub(super) fn set(&self, duration: Option<Duration>) -> io::Result<()> {
         self.arm(duration, TimerfdTimerFlags::empty())
     }
 
-    /// Sets the time by [`dray_linux::clock::boot_ms`], or `None` for never. A time that is past has come.
+    /// Arms the timer to fire at an absolute [`boot_ms`] time, immediately if that is in the past. `None`
+    /// disarms it.
     pub(super) fn set_until(&self, boot_ms: Option<u64>) -> io::Result<()> {
         self.arm(boot_ms.map(Duration::from_millis), TimerfdTimerFlags::ABSTIME)
     }
 
     fn arm(&self, duration: Option<Duration>, flags: TimerfdTimerFlags) -> io::Result<()> {
-        // A zero would switch the timer off.
+        // A zero value would disarm the timer.
         let duration = duration.map_or(Duration::ZERO, |d| d.max(Duration::from_nanos(1)));
         let seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
         let value = Timespec { tv_sec: seconds, tv_nsec: duration.subsec_nanos().into() };

@@ -1,4 +1,5 @@
-//! Real dumps that a hostile source has changed, and containers that lack restrictions of the target.
+//! Tests of CRIU image validation, using real dumps tampered with by a malicious source, and containers from
+//! less restrictive nodes.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -11,10 +12,10 @@ use nix::sys::stat::stat;
 use crate::node::{BASE, Node, PATIENCE, eventually, sh};
 use crate::{COUNTER, Checkpoint, copy, count, prepare, restore_until, take};
 
-/// What the refusal must say, and the change to the directory of the images.
+/// The expected error text, and a function that tampers with the image directory.
 type Forgery = (&'static str, fn(&Path));
 
-/// The first image whose name begins like this.
+/// Returns the first image file whose name starts with `name`.
 fn image(dir: &Path, name: &str) -> PathBuf {
     let all = fs::read_dir(dir).expect("images").flatten();
     all.filter(|file| file.file_name().to_string_lossy().starts_with(name))
@@ -32,7 +33,7 @@ fn edit_entries(dir: &Path, name: &str, change: impl FnOnce(&mut Vec<Message<'_>
     fs::write(path, [magic, &wire::body(&entries)].concat()).expect("write");
 }
 
-/// Changes all messages that these fields lead to. The numbers are those of CRIU's `.proto` files.
+/// Applies `change` to every message at the field path `way`. Field numbers come from CRIU's `.proto` files.
 fn edit(dir: &Path, name: &str, way: &[u32], change: impl Fn(&mut Message<'_>)) {
     edit_entries(dir, name, |entries| entries.iter_mut().for_each(|entry| descend(entry, way, &change)));
 }
@@ -69,7 +70,7 @@ fn share_with_node(dir: &Path, namespace: u32) {
 
 fn add_extent(maps: &mut Message<'_>) {
     let ours = maps.messages(1).flatten().map(|extent| extent.encode());
-    // The container's id 65536 is the node's root.
+    // Maps container ID 65536 to host root.
     let all: Vec<_> = ours.chain([b"\x08\x80\x80\x04\x10\x00\x18\x01".to_vec()]).collect();
     maps.set_bytes(1, all);
 }
@@ -123,25 +124,25 @@ const FORGERIES: &[Forgery] = &[
     ("file lock that can't exist", add_lock),
 ];
 
-/// Why a restore fails before CRIU has got its request.
+/// Attempts a restore that must be rejected before CRIU receives its request, and returns the error message.
 fn refusal(node: &Node, from: &Bundle, checkpoint: &Checkpoint) -> String {
     let to = node.script("count-0@2", COUNTER);
     let container = prepare(node, from, &to, checkpoint);
     let mut events = container.events().expect("events");
     container.restore().expect("restore");
     let message = loop {
-        match events.next_within(PATIENCE).expect("in time").expect("a living shim") {
+        match events.next_within(PATIENCE).expect("in time").expect("the shim is running") {
             Event::RestoreFailed { message } => break message,
             Event::State { .. } => {}
             other => panic!("{other:?} instead of a refusal"),
         }
     };
-    assert!(!checkpoint.dir.path().join("restore.log").exists(), "CRIU has begun: {message}");
+    assert!(!checkpoint.dir.path().join("restore.log").exists(), "CRIU must not have started: {message}");
     node.runtime.delete(&to.instance).expect("delete");
     message
 }
 
-/// Restores a container, and lets it run. Returns its init.
+/// Restores and resumes a container. Returns the container and the PID of its init.
 fn resume(
     node: &Node,
     from: &Bundle,
@@ -149,8 +150,8 @@ fn resume(
     checkpoint: &Checkpoint,
 ) -> (container_runtime::Container, i32) {
     let (container, _events) = restore_until(node, from, to, checkpoint, Hook::PostRestore);
-    container.answer(Hook::PostRestore, true).expect("answer");
-    eventually("it goes on", || node.log(to).len() > 6);
+    container.answer(Hook::PostRestore, true).expect("reply to the hook");
+    eventually("the container resumes", || node.log(to).len() > 6);
     let init = container.status().expect("status").init.expect("init").pid;
     (container, init)
 }
@@ -191,14 +192,14 @@ fn a_container_from_a_laxer_node_gets_the_restrictions_of_this_one() {
         .set_masked_paths(None)
         .set_readonly_paths(None);
     let mut container = a.start(&from);
-    eventually("it asks", || a.log(&from).len() > 1);
+    eventually("the container calls unshare", || a.log(&from).len() > 1);
     assert_eq!(a.log(&from)[0], "0");
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
         let to = node.script(name, ASKING);
         let (restored, init) = resume(node, &from, &to, &take(&container, &from));
         let read = |file: &str| fs::read_to_string(format!("/proc/{init}/{file}")).expect(file);
-        assert_eq!(node.log(&to)[5], "1", "the call is forbidden now");
-        assert!(read("status").contains("Seccomp_filters:\t4\n"), "ours are added once");
+        assert_eq!(node.log(&to)[5], "1", "the syscall must be blocked after the restore");
+        assert!(read("status").contains("Seccomp_filters:\t4\n"), "the target's filters must be added only once");
         assert!(read("mountinfo").contains(" /sys /proc/sys ro"));
         assert_eq!(read("root/proc/interrupts"), "");
         (from, container) = (to, restored);
@@ -220,7 +221,7 @@ fn a_deleted_file_below_a_link_is_not_made_on_the_node() {
     let message = refusal(&b, &first, &checkpoint);
     assert!(message.contains("\"/b/x\", and that path now leads through a symbolic link"), "{message}");
 
-    // A link that comes after the check ends in CRIU's own root.
+    // A symlink created after validation resolves inside CRIU's own root.
     fs::remove_file(first.upper_dir().join("b")).expect("remove");
     let second = b.script("count-0@2", COUNTER);
     let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, Hook::SetupNamespaces);
@@ -235,8 +236,8 @@ fn a_deleted_file_below_a_link_is_not_made_on_the_node() {
     linked.expect("link");
     let sees_accounts = Path::new(&root).join("etc/passwd").exists();
     let programs = rustix::fs::statvfs(format!("{root}/usr")).expect("/usr").f_flag;
-    restored.answer(Hook::SetupNamespaces, true).expect("answer");
+    restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
     events.next_within(PATIENCE).expect("in time");
-    assert_eq!(changed(), before, "something was made on the node");
+    assert_eq!(changed(), before, "a file was created on the host");
     assert!(!sees_accounts && programs.contains(rustix::fs::StatVfsMountFlags::RDONLY));
 }

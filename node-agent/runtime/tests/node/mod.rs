@@ -1,5 +1,5 @@
-//! A node for tests: its own directories, its own cgroup root, a busybox image. All removed when it is dropped.
-#![allow(dead_code, reason = "every test file uses another part")]
+//! A test node with its own directories, cgroup root and busybox image, all removed on drop.
+#![allow(dead_code, reason = "each test file uses a different subset")]
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -13,10 +13,10 @@ use container_runtime::{
 };
 use oci_spec::image::ImageConfiguration;
 
-/// The id range of the tests' containers.
+/// The first host ID of the test containers' user namespace mapping.
 pub(crate) const BASE: u32 = 700 * 65536;
 
-/// Nothing here takes longer unless it hangs.
+/// Timeout for any wait in the tests. Exceeding it indicates a hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 static NODES: AtomicU32 = AtomicU32::new(0);
@@ -45,7 +45,7 @@ impl Node {
         self.dir.path().join("image")
     }
 
-    /// Another agent over the same directories.
+    /// Opens a second runtime on the same directories, like a restarted agent.
     pub(crate) fn other_agent(&self) -> Runtime {
         open_runtime(self.dir.path())
     }
@@ -79,7 +79,7 @@ impl Node {
         container
     }
 
-    /// Runs to the end; how it ended and what it wrote.
+    /// Runs a container to completion and returns its exit status and log lines.
     pub(crate) fn run(&self, bundle: &Bundle) -> (Exit, Vec<String>) {
         let container = self.start(bundle);
         let exit = wait_exit(&container);
@@ -102,11 +102,11 @@ impl Drop for Node {
     fn drop(&mut self) {
         for instance in self.runtime.list().unwrap_or_default() {
             if let Err(error) = self.runtime.delete(&instance) {
-                eprintln!("delete {instance}: {error}");
+                eprintln!("failed to delete {instance}: {error}");
             }
         }
         if let Err(error) = self.cgroups.cgroup().remove() {
-            eprintln!("remove the cgroup root: {error}");
+            eprintln!("failed to remove the cgroup root: {error}");
         }
     }
 }
@@ -138,7 +138,7 @@ pub(crate) fn sh(script: &str) -> Overrides {
 pub(crate) fn wait_exit(container: &Container) -> Exit {
     let mut events = container.events().expect("events");
     loop {
-        match events.next_within(PATIENCE).expect("an event in time").expect("a living shim") {
+        match events.next_within(PATIENCE).expect("an event in time").expect("the shim is running") {
             Event::Exited { exit } => return exit,
             Event::State { state } => match state.exit {
                 Some(exit) => return exit,
@@ -149,11 +149,11 @@ pub(crate) fn wait_exit(container: &Container) -> Exit {
     }
 }
 
-/// Waits for a condition, never sleeps for a fixed time.
+/// Polls `condition` until it holds. Panics after [`PATIENCE`].
 pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + PATIENCE;
     while !condition() {
-        assert!(std::time::Instant::now() < deadline, "not in time: {what}");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

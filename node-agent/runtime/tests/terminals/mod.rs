@@ -1,4 +1,4 @@
-//! Processes keep their terminals when they move.
+//! Tests that processes keep their terminals across a migration.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::node::{Node, PATIENCE, eventually, sh};
 use crate::{restore_until, take, take_with_store};
 
-/// A container, and what it takes to restore it.
+/// A running container and the configuration needed to restore it.
 struct Task {
     program: Overrides,
     bundle: Bundle,
@@ -39,7 +39,7 @@ fn children_keep_the_terminal_of_the_container() {
         // nginx opens the terminal a second time, as /dev/stderr.
         "opened '/dev/stderr'; child { foreground *STDIN }",
         "setuid 101; child { opened '/dev/tty' }; child { take((terminal)[1]); child {} }",
-        // dumb-init passes the terminal on.
+        // dumb-init hands the terminal over to its child.
         "give_up *STDIN; child { take *STDIN; child {} }",
         "give_up *STDIN; child { take *STDIN; briefly { foreground *STDIN } }",
     ] {
@@ -62,7 +62,7 @@ fn a_nested_shell_keeps_its_job_control() {
 
 #[test]
 fn a_job_that_has_ended_stays_in_the_foreground() {
-    // A move ends a sleep early, and Perl's then returns zero.
+    // A migration interrupts a sleep, in which case Perl's `sleep` returns zero.
     let script = "briefly { foreground *STDIN }; END { sleep 1 while print 'group ', tcgetpgrp(0), qq(.\n) }";
     Task::start(perl(script)).moved().moved().says("group 2.");
 }
@@ -106,7 +106,7 @@ fn a_false_description_makes_the_restore_fail() {
         let (node, bundle) = place(&task.program);
         let (restored, mut events) =
             restore_until(&node, &task.bundle, &bundle, &checkpoint, Hook::SetupNamespaces);
-        restored.answer(Hook::SetupNamespaces, true).expect("answer");
+        restored.answer(Hook::SetupNamespaces, true).expect("reply to the hook");
         match events.next_within(PATIENCE).expect("in time").expect("alive") {
             Event::RestoreFailed { message } => assert!(message.contains(says), "{field}: {message}"),
             other => panic!("{field}: {other:?}"),
@@ -115,7 +115,7 @@ fn a_false_description_makes_the_restore_fail() {
     }
 }
 
-/// Runs a script on a terminal, with this machine's Perl.
+/// Returns overrides that run `script` on a terminal with the host's Perl.
 fn perl(script: &str) -> Overrides {
     let program =
         format!("{}END {{ sleep while 1 }} {script}; print qq(ready\\n)", include_str!("prelude.pl"));
@@ -144,7 +144,7 @@ impl Task {
         task
     }
 
-    /// Moves the task to a new node, and checks that its terminals are as before.
+    /// Migrates the task to a new node and checks that its terminals are unchanged.
     fn moved(self) -> Self {
         assert_eq!(self.obstacles(), [""; 0]);
         let before = self.terminals();
@@ -156,9 +156,9 @@ impl Task {
         let after = moved.terminals();
         before.iter().zip(&after).for_each(|(before, after)| assert_eq!(before, after));
         assert_eq!(before.len(), after.len());
-        moved.container.answer(Hook::PostRestore, true).expect("answer");
+        moved.container.answer(Hook::PostRestore, true).expect("reply to the hook");
         while !matches!(events.next_within(PATIENCE).expect("in time"), Some(Event::Restored { .. })) {}
-        eventually("it is filled", || !moved.container.status().expect("status").filling);
+        eventually("all pages are loaded", || !moved.container.status().expect("status").filling);
         moved
     }
 
@@ -190,7 +190,7 @@ impl Task {
     }
 }
 
-/// One line for the process's controlling terminal, and one for each terminal that it has open.
+/// Describes the process's controlling terminal and each terminal that it has open, one line each.
 fn describe(process: &Process) -> Vec<String> {
     let (stat, status) = (process.stat().expect("stat"), process.status().expect("status"));
     let name = crate::memory::number_inside(process.pid);
@@ -204,7 +204,7 @@ fn describe(process: &Process) -> Vec<String> {
             let file =
                 File::from(pidfd_getfd(&pidfd, fd.fd, PidfdGetfdFlags::empty()).expect("a descriptor"));
             let owner = file.metadata().map(|found| (found.uid(), found.gid(), found.mode()));
-            // These two bits only tell whether a slave was opened by its path or through its master.
+            // These two flags only show whether a slave was opened by path or through its master.
             let flags = fcntl_getfl(&file).map(|flags| flags - OFlags::LARGEFILE - OFlags::CLOEXEC);
             let settings = (flags, tcgetwinsize(&file), tcgetattr(&file));
             lines.push(format!("{name} has {} open: {target} {owner:?} {settings:?}", fd.fd));

@@ -1,4 +1,4 @@
-//! Gives empty volumes what the image has at their paths (`fromImage`).
+//! Populates empty volumes with the container image's files at their mount paths (`fromImage`).
 
 use super::{Home, volumes};
 use crate::machine::Machine;
@@ -10,7 +10,7 @@ use dray_model::ids::InstanceId;
 use dray_model::spec::{Container, VolumeMount};
 use std::fs::{self, File};
 
-/// Fills a container's mounted volumes. No container of the task may run.
+/// Populates a container's empty volumes from its image. No container of the task may be running.
 pub(crate) fn fill_volumes(
     machine: &Machine,
     id: &InstanceId,
@@ -21,13 +21,13 @@ pub(crate) fn fill_volumes(
     for wanted in &container.volumes {
         let Some(home) = homes.get(&wanted.name) else { continue };
         fill(home, &container.name, wanted, image)
-            .with_context(|| format!("fill volume {} from the image", wanted.name))?;
+            .with_context(|| format!("failed to populate volume {} from the image", wanted.name))?;
     }
     Ok(())
 }
 
 fn fill(home: &Home, container: &str, wanted: &VolumeMount, image: Files<'_>) -> Result<()> {
-    // This file says that a copy was interrupted. It must be gone before the container writes anything of its own.
+    // This marker reveals an interrupted copy. It must be removed before the container writes to the volume.
     let unfinished = home.dir.join(format!("filling-{container}"));
     if wanted.from_image && (unfinished.exists() || fs::read_dir(home.files())?.next().is_none()) {
         replace_file_durably(&unfinished, &[])?;

@@ -1,4 +1,5 @@
-//! Connects a caller to the input and output of a container's first process. When the caller hangs up, the container runs on.
+//! Attaches a client to the stdio of a container's main process. The container keeps running when the client
+//! disconnects.
 
 use crate::serve::chosen::Chosen;
 use crate::serve::exec::resize;
@@ -19,19 +20,19 @@ use tonic::{Status, Streaming};
 
 type Answer = mpsc::Sender<Result<AttachResponse, Status>>;
 
-/// Attaches to the container that the first message names.
+/// Attaches to the container specified in the stream's first message.
 pub(super) async fn attach(
     agent: &Agent,
     mut requests: Streaming<AttachRequest>,
 ) -> Result<Answers<AttachResponse>, Status> {
     let Some(Message::Start(wanted)) = requests.message().await?.and_then(|request| request.message) else {
-        return Err(Status::invalid_argument("the first message must name the container"));
+        return Err(Status::invalid_argument("the first message must specify the container"));
     };
     let chosen = Chosen::find(agent, &wanted)?;
     let container = chosen.running(agent).await?;
     let ends = agent
         .machine
-        .blocking(move |_| container.attach().context("attach to the container"))
+        .blocking(move |_| container.attach().context("failed to attach to the container"))
         .await
         .map_err(|error| failed(&error))?;
     let (output, input) = (watched(ends.output)?, ends.input.map(watched).transpose()?);
@@ -42,29 +43,29 @@ pub(super) async fn attach(
         say(&answer, Said::Attached(attached)).await;
         let feeding = input.map(|input| tokio::spawn(feed(requests, input, attached)));
         let code = tokio::select! {
-            // Each arm ends the attachment, so nothing is needed of the others.
+            // Cancel-safe: every arm ends the session, so the others' progress doesn't matter.
             code = pump(&output, &answer) => code,
             _ = assignment.wait_for(|now| chosen.has_left(now)) => None,
             () = answer.closed() => None,
         };
         feeding.inspect(|feeding| feeding.abort());
-        // The source of a move kills its container. That isn't the end of the task's program.
+        // A migration kills the container on the source. Don't report that as the application's exit.
         let has_left = chosen.has_left(&assignment.borrow());
         match code {
-            _ if has_left => drop(answer.send(Err(Status::aborted("the task has left this node"))).await),
+            _ if has_left => drop(answer.send(Err(Status::aborted("task is no longer on this node"))).await),
             Some(code) => say(&answer, Said::ExitCode(code)).await,
-            None => drop(answer.send(Err(chosen.refusal("isn't running any more"))).await),
+            None => drop(answer.send(Err(chosen.refusal("is no longer running"))).await),
         }
     });
     Ok(ReceiverStream::new(answers))
 }
 
 async fn say(answer: &Answer, said: Said) {
-    // A caller that is gone needs no answer.
+    // Ignore a send failure: the client has disconnected.
     let _ = answer.send(Ok(AttachResponse { message: Some(said) })).await;
 }
 
-/// Passes output on until the container ends. Returns its exit code, or `None` if the shim is gone.
+/// Forwards the container's output until it exits. Returns the exit code, or `None` if the shim has died.
 async fn pump(output: &AsyncFd<OwnedFd>, answer: &Answer) -> Option<i32> {
     let mut packet = vec![0; Heard::BYTES_MAX];
     loop {
@@ -80,7 +81,7 @@ async fn pump(output: &AsyncFd<OwnedFd>, answer: &Answer) -> Option<i32> {
     }
 }
 
-/// Passes the caller's input on, until the input ends or the container's terminal is closed.
+/// Forwards the client's input until the stream ends or the container's terminal is closed.
 async fn feed(
     mut requests: Streaming<AttachRequest>,
     input: AsyncFd<OwnedFd>,

@@ -1,7 +1,8 @@
-//! Passes archives between a caller and the runtime's copy helper. The agent itself opens no file of the container.
+//! Streams tar archives between a client and the runtime's copy helper. The agent itself never opens a
+//! container's files.
 //!
-//! A move doesn't freeze the helper, so it could miss what the helper writes. Therefore a copy fails as soon as its task begins
-//! to move.
+//! A migration doesn't freeze the helper and could miss its writes, so a copy fails as soon as the task
+//! starts migrating.
 
 use crate::serve::chosen::Chosen;
 use crate::serve::{Agent, Answers};
@@ -20,11 +21,11 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
-/// How many bytes go into one message. A pipe holds no more.
+/// Payload size of one streamed archive message, equal to a pipe's capacity.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What is said of a task that moves during a copy.
-const MOVES: &str = "is being moved or removed; copy again when it runs on its new node";
+/// Error predicate for a task that migrates or is removed during a copy.
+const MOVES: &str = "is being migrated or removed; retry the copy once it is running on its new node";
 
 type Answer = mpsc::Sender<Result<CopyResponse, Status>>;
 type Upload = Streaming<CopyInRequest>;
@@ -40,7 +41,7 @@ pub(super) async fn copy_out(
 pub(super) async fn copy_in(agent: &Agent, mut upload: Upload) -> Result<Answers<CopyResponse>, Status> {
     let first = upload.message().await?.and_then(|request| request.message);
     let Some(Message::Start(CopyInStart { container, path, name, owners })) = first else {
-        return Err(Status::invalid_argument("the first message must name the destination"));
+        return Err(Status::invalid_argument("the first message must specify the destination"));
     };
     let request = CopyRequest::In { path: path.into(), name, owners };
     begin(agent, &container.unwrap_or_default(), request, Some(upload)).await
@@ -62,13 +63,14 @@ async fn begin(
     let mut assignment = agent.node.watch_assignment();
     tokio::spawn(async move {
         let done = tokio::select! {
-            // Dropping `attend` closes the helper's pipes. The helper then removes its unfinished file, and ends.
+            // Dropping `attend` closes the helper's pipes, so the helper removes its incomplete file and
+            // exits.
             biased;
             _ = assignment.wait_for(|now| moves(&chosen, now)) => Err(chosen.refusal(MOVES)),
             () = answer.closed() => return,
             done = attend(helper, upload, &answer) => done,
         };
-        // A caller that is gone needs no answer.
+        // Ignore a send failure: the client has disconnected.
         let _ = answer.send(done.map(|done| CopyResponse { message: Some(Said::Done(done)) })).await;
     });
     Ok(ReceiverStream::new(answers))
@@ -80,18 +82,18 @@ fn moves(chosen: &Chosen, assignment: &Assignment) -> bool {
     chosen.has_left(assignment) || undecided.any(|migration| migration.task.task == chosen.task.task)
 }
 
-/// Serves the helper's pipes until the helper ends.
+/// Streams data through the copy helper's pipes until it exits.
 async fn attend(mut helper: Child, upload: Option<Upload>, answer: &Answer) -> Result<CopyDone, Status> {
     let feeding = upload.zip(helper.stdin.take()).map(|(upload, stdin)| tokio::spawn(feed(upload, stdin)));
     let _feeding = feeding.map(AbortOnDropHandle::new);
-    let stdout = helper.stdout.take().ok_or_else(|| Status::internal("the copy helper has no output"))?;
+    let stdout = helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
     let ((), ended) = tokio::try_join!(pump(stdout, answer), helper.wait_with_output())?;
     let said = String::from_utf8_lossy(&ended.stderr);
     match said.trim() {
         warnings if ended.status.success() => {
             Ok(CopyDone { warnings: warnings.lines().map(Into::into).collect() })
         }
-        "" => Err(Status::internal(format!("the copy helper ended with {}", ended.status))),
+        "" => Err(Status::internal(format!("copy helper failed with {}", ended.status))),
         reason => Err(Status::failed_precondition(reason)),
     }
 }

@@ -1,4 +1,4 @@
-//! Tells which processes a container has, and what containers use.
+//! Lists a container's processes (`top`) and reports containers' resource usage (`stats`).
 
 use crate::machine::Machine;
 use crate::serve::chosen::Chosen;
@@ -24,7 +24,7 @@ fn process(facts: ProcessFacts) -> ContainerProcess {
     ContainerProcess { pid, parent, uid, state: state.into(), threads, cpu_ms, resident_bytes, command }
 }
 
-/// Reads the counters of all running containers of some tasks. A task that isn't on this node is left out.
+/// Reads the usage counters of all running containers of the given tasks. Tasks not on this node are skipped.
 pub(super) async fn stats(agent: &Agent, tasks: &[String]) -> Result<StatsResponse, Status> {
     let assignment = agent.node.assignment();
     let mut all = Vec::new();
@@ -40,7 +40,7 @@ pub(super) async fn stats(agent: &Agent, tasks: &[String]) -> Result<StatsRespon
     Ok(StatsResponse { containers: read.await.map_err(|error| failed(&error))?, warnings: Vec::new() })
 }
 
-/// `None` if the container has no process.
+/// Reads one container's usage counters. Returns `None` if the container has no processes.
 fn counters(machine: &Machine, chosen: &Chosen) -> Result<Option<ContainerStats>> {
     let cgroup = machine.cgroups.instance(&chosen.name);
     if cgroup.pids()?.is_empty() {

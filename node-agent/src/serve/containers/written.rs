@@ -1,6 +1,7 @@
-//! Lists what a container has written to its root file system, and makes an image of it.
+//! Lists the changes in a container's writable layer (`diff`), and creates an image from them (`commit`).
 //!
-//! The image gets nothing of the task's manifest. So no variable gets into it, whether it holds a secret or not.
+//! A committed image inherits nothing from the task's manifest, so no environment variable, secret or not,
+//! ends up in it.
 
 use crate::images;
 use crate::machine::Machine;
@@ -43,7 +44,7 @@ pub(super) async fn commit(agent: &Agent, request: CommitRequest) -> Result<Imag
     let made = agent.machine.blocking(move |machine| {
         let base = machine
             .images
-            .image(&chosen.task.image.context("the cluster has no such image")?.digest.parse()?)?;
+            .image(&chosen.task.image.context("image not found in the cluster")?.digest.parse()?)?;
         let made = machine.images.commit(&base, layer, &commit)?;
         expected.expected.expect(made.reference.pinned(&made.image.manifest).to_string());
         Ok(made)
@@ -61,14 +62,15 @@ pub(super) async fn commit(agent: &Agent, request: CommitRequest) -> Result<Imag
 
 fn new_name(text: &str) -> Result<Reference, Status> {
     let name: Reference =
-        text.parse().map_err(|error| Status::invalid_argument(format!("{text:?}: {error}")))?;
+        text.parse().map_err(|error| Status::invalid_argument(format!("invalid image name {text:?}: {error}")))?;
     match name.digest() {
         None => Ok(name),
-        Some(_) => Err(Status::invalid_argument(format!("{text} has a digest; write NAME:TAG"))),
+        Some(_) => Err(Status::invalid_argument(format!("image name {text} must not contain a digest; use NAME:TAG"))),
     }
 }
 
-/// Reads what a container has written. Fails if the files were removed meanwhile, because some would be missing.
+/// Reads a container's writable layer. Fails if the container exited or migrated meanwhile, because files
+/// could be missing.
 async fn read<T: Send + 'static>(
     agent: &Agent,
     chosen: &Chosen,
@@ -79,15 +81,15 @@ async fn read<T: Send + 'static>(
     let is_same =
         chosen.started(agent).await.is_ok_and(|now| (now.shim, now.phase) == (before.shim, before.phase));
     if !is_same || chosen.has_left(&agent.node.assignment()) {
-        return Err(chosen.refusal("has ended or moved while its files were read; try again"));
+        return Err(chosen.refusal("exited or migrated while its files were being read; try again"));
     }
     result.map_err(|error| failed(&error))
 }
 
-/// Writes the layer to a file without a name, so that a crash leaves nothing.
+/// Packs the writable layer into an unnamed temporary file, so that a crash leaves nothing behind.
 fn pack(machine: &Machine, written: &Written) -> Result<File> {
-    let mut layer = tempfile::tempfile_in(&machine.config.data_dir).context("make a file for the layer")?;
-    written.pack(BufWriter::new(&layer)).context("pack the container's files")?;
+    let mut layer = tempfile::tempfile_in(&machine.config.data_dir).context("failed to create a temporary file for the layer")?;
+    written.pack(BufWriter::new(&layer)).context("failed to pack the container's files")?;
     layer.rewind()?;
     Ok(layer)
 }

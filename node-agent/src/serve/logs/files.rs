@@ -1,4 +1,4 @@
-//! Reads a container's log, file by file, also while the log grows.
+//! Reads a container's log across its rotated files, including while it is being written.
 
 use anyhow::{Context as _, Result};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -11,10 +11,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// A line, or a part of a long line, and its place in the log. The last piece of a line ends with the line break.
+/// A log line, or a fragment of a long one, with its position in the log. The last fragment of a line ends
+/// with a newline.
 pub(super) type Piece = (LogPlace, LogLine);
 
-/// One line of the log, as the shim writes it.
+/// One JSON record of a log file, as written by the shim.
 #[derive(Deserialize)]
 struct Record {
     t: String,
@@ -39,15 +40,16 @@ impl From<Record> for LogLine {
     }
 }
 
-/// A log, and how far it was read.
+/// A reader over all files of one container's log.
 pub(super) struct Log {
     dir: PathBuf,
-    /// The file that is being read. There is none before the first line.
+    /// The file being read. `None` until the first file is opened.
     file: Option<LogFile>,
 }
 
 impl Log {
-    /// Opens a log at its beginning. If it has the line `after`, reading goes on behind that line.
+    /// Opens a log. Reading resumes after the entry `after` if the log contains it, and otherwise starts at
+    /// the beginning.
     pub(super) fn open(dir: &Path, after: Option<LogPlace>) -> Result<Log> {
         let dir = dir.to_owned();
         let Some(after) = after else { return Ok(Log { dir, file: None }) };
@@ -63,11 +65,11 @@ impl Log {
         Ok(Log { dir, file: found })
     }
 
-    /// Reads the next pieces. Fewer than `most` mean that the log has no more at present.
+    /// Reads up to `most` entries. A shorter result means that the current end of the log was reached.
     pub(super) fn read(&mut self, most: usize) -> Result<Vec<Piece>> {
         let mut pieces = Vec::new();
         loop {
-            // The next file is looked for first: if there is one, the present file is complete.
+            // Look for the next file before reading: if it exists, the current file is complete.
             let next = self.next_file()?;
             while let Some(piece) = self.file.as_mut().map_or(Ok(None), LogFile::next)? {
                 pieces.push(piece);
@@ -76,15 +78,15 @@ impl Log {
                 }
             }
             let Some((begins, path)) = next else { return Ok(pieces) };
-            // The shim may have deleted the file meanwhile.
+            // The shim may have deleted the file since it was listed.
             if let Some(file) = LogFile::open(&path, begins)? {
                 self.file = Some(file);
             }
         }
     }
 
-    /// Finds the file after the present one. If the present one is gone, because the shim has deleted it or the
-    /// container was started again, this is the first file.
+    /// Finds the file after the current one. If the current file is gone, because of log rotation or a
+    /// container restart, returns the first file.
     fn next_file(&self) -> Result<Option<(u64, PathBuf)>> {
         let files = log_files(&self.dir)?;
         let current = self.file.as_ref().filter(|file| {
@@ -95,14 +97,14 @@ impl Log {
     }
 }
 
-/// One file of a log.
+/// One file of a container's log.
 struct LogFile {
     reader: BufReader<File>,
     inode: u64,
     begins: u64,
-    /// Where in the whole log the next line begins.
+    /// Offset of the next line within the whole log.
     position: u64,
-    /// The beginning of a line that the shim hasn't completed yet.
+    /// The start of a line that the shim hasn't finished writing.
     partial: Vec<u8>,
 }
 
@@ -110,7 +112,7 @@ impl LogFile {
     fn open(path: &Path, begins: u64) -> Result<Option<LogFile>> {
         let file = match File::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => file.with_context(|| format!("read {}", path.display()))?,
+            file => file.with_context(|| format!("failed to open {}", path.display()))?,
         };
         let inode = file.metadata()?.ino();
         let reader = BufReader::new(file);
@@ -123,7 +125,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Reads the next complete line. Damaged lines are left out.
+    /// Reads the next complete record, skipping corrupt ones.
     fn next(&mut self) -> Result<Option<Piece>> {
         loop {
             let read = self.reader.read_until(b'\n', &mut self.partial)?;
@@ -146,7 +148,8 @@ pub(super) mod tests {
     use super::*;
     use std::fs;
 
-    /// Adds lines to the file that begins at a place of the log. Returns where the next file would begin.
+    /// Appends lines to the log file that starts at offset `begins`. Returns the start offset of the next
+    /// file.
     pub(crate) fn write(dir: &Path, begins: u64, numbers: std::ops::Range<u64>) -> u64 {
         let path = dir.join(format!("{begins:020}.log"));
         let mut text = fs::read_to_string(&path).unwrap_or_default();
@@ -203,7 +206,7 @@ pub(super) mod tests {
         assert_eq!(texts(&mut log), "");
         write(&logs, 0, 1..3);
         assert_eq!(texts(&mut log), "1 2");
-        // Since the last look the present file was completed, and two more have come.
+        // Since the last read, the current file was completed and two more were added.
         let second = write(&logs, 0, 3..4);
         let third = write(&logs, second, 4..5);
         write(&logs, third, 5..6);

@@ -1,25 +1,26 @@
-//! Chooses the lines that `--since` and `--tail` ask for. A line of several pieces is chosen as a whole, or not at all. Pure.
+//! Filters log lines by `--since` and `--tail`. A line split into several entries is selected whole or not at
+//! all. Does no I/O.
 
 use super::files::Piece;
 use dray_proto::v1::Stream;
 use std::collections::VecDeque;
 
-/// The most lines that a user can have with `--tail`.
+/// Maximum number of lines returned for `--tail`.
 const TAIL_LINES_MAX: u64 = 100_000;
 
-/// Sees all pieces of a log in their order. Lines are numbered as they begin.
+/// A filter that is fed all entries of a log in order. Lines are numbered in the order in which they start.
 #[derive(Default)]
 pub(super) struct Selection {
     since_ms: u64,
-    /// How many lines are wanted of the log's end. `None` once that end was reached.
+    /// The `--tail` line count. `None` if not requested, or once the end of the log has been reached.
     tail_lines: Option<u64>,
-    /// The pieces that may belong to the tail, with the numbers of their lines.
+    /// Buffered entries that may belong to the tail, with their line numbers.
     tail: VecDeque<(u64, Piece)>,
     /// The number of the next line.
     next: u64,
-    /// Lines with lower numbers are left out.
+    /// Number of the first selected line. Earlier lines are skipped.
     first: u64,
-    /// For each stream, the line that has begun and not ended.
+    /// For stdout and stderr, the number of the line that has started but not ended.
     open: [Option<u64>; 2],
 }
 
@@ -32,7 +33,7 @@ impl Selection {
         }
     }
 
-    /// Returns the piece if it is to be sent now.
+    /// Feeds one entry to the filter. Returns the entry if it should be sent now.
     pub(super) fn pass(&mut self, piece: Piece) -> Option<Piece> {
         let number = self.number(&piece);
         let Some(most) = self.tail_lines else { return (number >= self.first).then_some(piece) };
@@ -44,7 +45,8 @@ impl Selection {
         None
     }
 
-    /// Returns the last lines, when the end of the log is reached. All lines that begin later pass.
+    /// Returns the buffered tail once the end of the log is reached. All lines that start later pass the
+    /// filter.
     pub(super) fn take_tail(&mut self) -> Vec<Piece> {
         (self.since_ms, self.tail_lines) = (0, None);
         let tail = std::mem::take(&mut self.tail).into_iter();

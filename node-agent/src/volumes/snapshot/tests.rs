@@ -37,7 +37,7 @@ impl Group {
         Snapshotter::open((0..self.count).map(input).collect(), &disk).unwrap()
     }
 
-    /// The file `data` of each volume in a snapshot.
+    /// Restores a snapshot and returns the contents of the file `data` in each volume.
     fn restore(&self, mut stream: &[u8]) -> Vec<Vec<u8>> {
         let open = |index| Target::open(&self.path("copy", index), self.size_bytes).unwrap();
         let mut targets: Vec<Target> = (0..self.count).map(open).collect();
@@ -64,7 +64,7 @@ impl Drop for Group {
     }
 }
 
-/// A reader so slow that the task does `work` whenever another 8 MiB have arrived.
+/// Simulates a slow reader by running `work` after every 8 MiB received.
 struct SlowReader<F> {
     stream: Vec<u8>,
     work: F,
@@ -126,7 +126,7 @@ fn a_slow_reader_gets_a_bounded_snapshot_and_never_blocks_the_task() {
     let group = Group::new(1, 64 << 20);
     let file = File::create(group.path("files", 0).join("data")).unwrap();
     let mut version = 0;
-    // This would never return if the volume were frozen while the reader is waited for.
+    // This would deadlock if the volume stayed frozen while waiting for the reader.
     let mut rewrite = || {
         version += 1;
         file.write_all_at(&vec![version; DATA_BYTES], 0).unwrap();
@@ -139,7 +139,7 @@ fn a_slow_reader_gets_a_bounded_snapshot_and_never_blocks_the_task() {
     assert!(data[0] > 1 && data == vec![data[0]; DATA_BYTES]);
 
     let (spool, _) = group.snapshotter().spool_rest().unwrap();
-    assert!(spool.is_rolled(), "a large rest is in memory");
+    assert!(spool.is_rolled(), "a large spool should spill to disk");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn an_unmounted_volume_that_is_used_meanwhile_fails_the_snapshot() {
     let mut snapshotter = group.snapshotter();
     volume::mount(&group.path("image", 0), &group.path("files", 0)).unwrap();
     let error = snapshotter.send(&mut io::sink(), &|| true).unwrap_err();
-    assert!(error.to_string().contains("has begun to use"), "{error}");
+    assert!(error.to_string().contains("started using the volume"), "{error}");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn volumes_are_thawed_when_the_agent_dies() {
     let dirs = [0, 1].map(|index| group.path("files", index));
     let mut guard = ThawGuard::start(&dirs).unwrap();
     let _frozen = dirs.each_ref().map(|dir| volume::freeze(dir).unwrap());
-    // All that the guard sees of the agent's death.
+    // Closing stdin is all that the watchdog sees when the agent dies.
     drop(guard.0.stdin.take());
     assert!(guard.0.wait().unwrap().success());
     for dir in &dirs {

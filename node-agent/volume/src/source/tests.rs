@@ -1,4 +1,4 @@
-//! The kernel really drops trace records here, and the copy must still be exact.
+//! These tests make the kernel drop trace records, and check that the copy is still exact.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use crate::{Target, create, freeze, mount, thaw, unmount};
 
 const MIB: u64 = 1 << 20;
 
-/// A mounted volume with a file of 16 MiB, of which the first round has been sent.
+/// A transfer of a mounted volume with one 16 MiB file, after its first round.
 struct Copying {
     place: TempDir,
     source: Source,
@@ -43,7 +43,7 @@ impl Copying {
         copying
     }
 
-    /// Overwrites every other block of the file's beginning, with one request each.
+    /// Overwrites every other block at the start of the file, with one request each.
     fn overwrite(&self, blocks: u64) {
         let file = self.file.as_ref().unwrap();
         (0..blocks).for_each(|at| file.write_all_at(&[2; 4096], at * 8192).unwrap());
@@ -63,7 +63,8 @@ impl Copying {
         (0..10_000).find(is_done).expect("ext4 discards freed blocks");
     }
 
-    /// Sends the rest, and checks that the copy is exact. Returns how much data that took, and the gaps.
+    /// Sends the final round and checks that the copy is exact. Returns the data bytes sent and the tracking
+    /// gaps.
     fn finish(&mut self) -> (u64, Vec<TrackingGap>) {
         let frozen = freeze(&self.source.dir).unwrap();
         let mut stream = Vec::new();
@@ -112,7 +113,7 @@ fn a_silently_dropped_discard_is_found() {
     assert!(matches!(gaps[..], [gap] if gap.counted.discarded > gap.tracked.discarded), "{gaps:?}");
 }
 
-/// The smallest ring buffer holds some 150 records.
+/// The smallest ring buffer holds about 150 records.
 #[test]
 fn an_overrun_is_repaired_before_the_freeze() {
     let mut copying = Copying::start(4);
@@ -120,7 +121,7 @@ fn an_overrun_is_repaired_before_the_freeze() {
     let pending = copying.source.pending().unwrap();
     assert!((1000 * 4096..8 * MIB).contains(&pending), "{pending} bytes are pending");
     assert_eq!(copying.gaps.try_iter().count(), 1);
-    assert_eq!(copying.finish().1, [], "the audit starts afresh after a gap");
+    assert_eq!(copying.finish().1, [], "the audit should reset after a gap");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! A volume is in use, and a second copy of it follows. Whatever fails, the copy is one whole state.
+//! Tests for replicating a volume that is in use. After any failure, the replica must hold one complete
+//! snapshot.
 
 use std::fs::{self, OpenOptions};
 use std::io::Read;
@@ -15,9 +16,9 @@ use crate::writer::Writer;
 
 const MIB: u64 = 1 << 20;
 
-/// A volume that programs write to all the time.
+/// A volume with continuously running writer processes.
 struct InUse {
-    // Dropped first: they keep the volume from being unmounted.
+    // Declared first so that they are dropped first: the writers keep the volume from being unmounted.
     _writers: [Writer; 2],
     source: Source,
     dir: PathBuf,
@@ -41,12 +42,12 @@ impl InUse {
         SecondCopy::open(&self.place.path("copy"), 128 * MIB).unwrap()
     }
 
-    /// How many numbers are on the disk for sure.
+    /// Returns how many numbers the writer has durably synced.
     fn synced(&self) -> u64 {
         fs::read(self.place.path("synced")).map_or(0, |count| number(&count))
     }
 
-    /// The two rounds of one state.
+    /// Sends one snapshot and returns its two rounds.
     fn state(&mut self) -> [Vec<u8>; 2] {
         let mut rounds = [Vec::new(), Vec::new()];
         self.source.pending().unwrap();
@@ -56,9 +57,9 @@ impl InUse {
         rounds
     }
 
-    /// How many numbers the copy has. Panics if it isn't a whole state.
+    /// Returns how many numbers the replica's image contains. Panics unless it is a consistent snapshot.
     fn numbers_in(&self, image: &Path) -> u64 {
-        // Mounting changes an image, so it is done to another one.
+        // Mounting modifies an image, so mount a copy of it.
         let (other, dir) = (self.place.path("other"), self.place.path("mounted"));
         let copied = Command::new("cp").arg("--sparse=always").args([image, &other]).status().unwrap();
         assert!(copied.success());
@@ -84,7 +85,7 @@ fn take(copy: &mut SecondCopy, rounds: &[Vec<u8>]) -> Vec<Taken> {
     rounds.iter().map(|round| take_alone(copy, &round[..]).unwrap()).collect()
 }
 
-/// Takes a round for a group of one volume.
+/// Receives a round, and commits the replica as a group of one if the round completes a snapshot.
 pub(crate) fn take_alone(copy: &mut SecondCopy, round: impl Read) -> Result<Taken, CopyError> {
     let taken = copy.take(round)?;
     if taken.is_new_state {
@@ -112,7 +113,7 @@ fn a_copy_that_is_cut_off_is_the_last_whole_state() {
     let mut volume = InUse::begin();
     let mut copy = volume.copy();
     copy.begin().unwrap();
-    // The first state may be cut off too; then there is none.
+    // If the first snapshot is interrupted, the replica has no image.
     let first = volume.state();
     copy.take(&first[0][..]).unwrap();
     assert!(copy.image().is_none());
@@ -122,25 +123,26 @@ fn a_copy_that_is_cut_off_is_the_last_whole_state() {
 
     let image = copy.image().unwrap();
     let before = fs::read(&image).unwrap();
-    // In the middle of a round; nothing more is taken then.
+    // Interrupt in the middle of a round. Further rounds are then rejected.
     let second = volume.state();
     copy.take(&second[0][..second[0].len() / 2]).unwrap_err();
     assert!(matches!(copy.take(&second[0][..]), Err(CopyError::NotBegun { .. })));
     assert!(copy.image().is_some() && fs::read(&image).unwrap() == before);
-    // Between the rounds.
+    // Interrupt between two rounds.
     volume.source.skip(&copy.begin().unwrap()).unwrap();
     copy.take(&volume.state()[0][..]).unwrap();
     drop(copy);
     let mut copy = volume.copy();
     assert!(copy.image().is_some() && fs::read(&image).unwrap() == before);
-    // And it goes on.
+    // Replication resumes afterwards.
     volume.source.skip(&copy.begin().unwrap()).unwrap();
     let synced = volume.synced();
     take(&mut copy, &volume.state());
     assert!(volume.numbers_in(&image) >= synced);
 }
 
-/// A process is killed while a state arrives, and while one that has arrived is written into the image.
+/// Kills the receiving process once while a snapshot is staged, and once while a committed one is written to
+/// the image.
 #[test]
 fn a_copy_whose_process_is_killed_is_a_whole_state() {
     let mut volume = InUse::begin();
@@ -149,7 +151,7 @@ fn a_copy_whose_process_is_killed_is_a_whole_state() {
     let mut numbers = volume.synced();
     take(&mut copy, &volume.state());
     for moment in ["arriving", "arrived"].map(|name| volume.place.path("copy").join(name)) {
-        // The process may be faster than we are.
+        // Retry, because the process may get past this stage before it is killed.
         let mut is_hit = false;
         while !is_hit {
             volume.source.skip(&copy.begin().unwrap()).unwrap();
@@ -163,7 +165,7 @@ fn a_copy_whose_process_is_killed_is_a_whole_state() {
 
             copy = volume.copy();
             let found = volume.numbers_in(&copy.image().unwrap());
-            assert!(found >= numbers, "{found} numbers, an earlier state had {numbers}");
+            assert!(found >= numbers, "{found} numbers, but an earlier snapshot had {numbers}");
             numbers = found;
         }
     }
@@ -189,10 +191,10 @@ fn a_full_disk_leaves_the_copy_what_it_was() {
     let (path, free) = (copy.image().unwrap(), || volume::usage(&image, &disk).unwrap().free_bytes);
     let (before, free_before) = (fs::read(&path).unwrap(), free());
 
-    // There is room for it once, but not twice.
+    // The new file fits on the disk once (staged), but not twice (staged and in the image).
     fs::write(dir.join("two"), vec![2; 25 << 20]).unwrap();
     let error = state(&mut copy).unwrap_err();
-    assert!(error.to_string().starts_with("reserve room"), "{error}");
+    assert!(error.to_string().starts_with("failed to reserve disk space"), "{error}");
     assert!(copy.image().is_some() && fs::read(&path).unwrap() == before);
     assert!(free() + MIB > free_before, "{} bytes are free, of {free_before}", free());
     fs::write(dir.join("two"), vec![2; 5 << 20]).unwrap();
@@ -227,7 +229,7 @@ fn a_new_source_sends_only_what_differs() {
     let file = OpenOptions::new().write(true).open(dir.join("still")).unwrap();
     file.write_all_at(&[2; 8192], 20 * MIB).unwrap();
     volume::sync(&dir).unwrap();
-    // ext4 discards some time after it has written that the blocks are free.
+    // ext4 discards blocks some time after it has committed that they are free.
     wait_until("the image has shrunk", || disk_bytes(&image) < 40 * MIB);
     thread::sleep(Duration::from_millis(100));
     let sent = state(&mut copy);

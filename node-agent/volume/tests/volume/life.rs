@@ -1,4 +1,4 @@
-//! Volumes are made, mounted, frozen, enlarged and unmounted.
+//! Tests for creating, mounting, freezing, growing and unmounting volumes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

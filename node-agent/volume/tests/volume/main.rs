@@ -1,6 +1,6 @@
-//! Volumes with real mounts. Needs root, loop devices and e2fsprogs.
+//! Integration tests for volumes with real mounts. Requires root, loop devices and e2fsprogs.
 
-#![expect(clippy::unwrap_used, reason = "a test ends where something fails")]
+#![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 mod copies;
 mod life;

@@ -1,4 +1,4 @@
-//! Says how long things take: `cargo test --release -p container-volume measure -- --ignored --nocapture`.
+//! Benchmarks. Run them with `cargo test --release -p container-volume measure -- --ignored --nocapture`.
 
 use std::fs;
 use std::io::{BufReader, BufWriter, Write};
@@ -20,7 +20,7 @@ fn timed<T>(what: &str, action: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn measure_life() {
     let place = Place::new();
     let (image, dir) = (place.path("image"), place.dir("volume"));
@@ -34,7 +34,7 @@ fn measure_life() {
 }
 
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn measure_moving() {
     let place = Place::new();
     let (image, dir) = place.volume(4 << 30);
@@ -70,7 +70,7 @@ fn measure_moving() {
             });
             println!("  {} MiB", sent.data_bytes >> 20);
         }
-        timed("stand-still", || {
+        timed("freeze time", || {
             timed("stop", || writer.stop());
             timed("sync", || volume::sync(&dir).unwrap());
             let frozen = timed("freeze", || volume::freeze(&dir).unwrap());
@@ -87,9 +87,9 @@ fn measure_moving() {
     });
 }
 
-/// The source alone, and the target alone.
+/// Measures the sender and the receiver separately.
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn measure_first_round() {
     let place = Place::new();
     let (image, dir) = place.volume(2 << 30);
@@ -106,15 +106,15 @@ fn measure_first_round() {
     timed("target, 1 GiB from memory", || target.apply(&stream[..]).unwrap());
 }
 
-/// How much longer writing takes while somebody listens.
+/// Measures the overhead that write tracking adds to writes.
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn measure_listening() {
     let place = Place::new();
     let (image, dir) = place.volume(1 << 30);
     let file = fs::File::create(dir.join("file")).unwrap();
     let write = || {
-        // Every second page, so that each is a request of its own.
+        // Write every other page, so that each is a separate request.
         (0..50_000).for_each(|page| file.write_all_at(&[7; 4096], page * 8192).unwrap());
         file.sync_data().unwrap();
     };
@@ -122,14 +122,14 @@ fn measure_listening() {
     for _ in 0..3 {
         timed("50,000 requests", write);
         let source = Source::open(&image, &dir).unwrap();
-        timed("50,000 requests that are listened to", write);
+        timed("50,000 requests with tracking", write);
         drop(source);
     }
 }
 
-/// A database of 2 GiB in use, with a second copy. Its source begins anew once.
+/// Measures the replication of a busy 2 GiB database, with one restart of the sender.
 #[test]
-#[ignore = "measures"]
+#[ignore = "benchmark"]
 fn measure_second_copy() {
     let place = Place::new();
     let (image, dir) = place.volume(3 << 30);
@@ -140,18 +140,18 @@ fn measure_second_copy() {
     let writer = Writer::start("database", &dir);
     for _ in 0..2 {
         let mut source = Source::open(&image, &dir).unwrap();
-        let sums = timed("sums of the copy", || copy.begin().unwrap());
-        timed("skip what the copy has", || source.skip(&sums).unwrap());
+        let sums = timed("replica checksums", || copy.begin().unwrap());
+        timed("resync", || source.skip(&sums).unwrap());
         for _ in 0..3 {
             let mut round = Vec::new();
             source.pending().unwrap();
             let sent = timed("round", || source.send_while(&mut round, &|| true).unwrap());
-            timed("  taken", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
+            timed("  received", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
             round.clear();
             let frozen = timed("freeze", || volume::freeze(&dir).unwrap());
             let rest = timed("last blocks", || source.send_rest(&mut round, &frozen).unwrap());
             drop(frozen);
-            timed("  taken", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
+            timed("  received", || crate::copies::take_alone(&mut copy, &round[..]).unwrap());
             println!("{} KiB, and {} KiB while frozen", sent.data_bytes >> 10, rest.data_bytes >> 10);
             thread::sleep(Duration::from_secs(2));
         }

@@ -1,4 +1,4 @@
-//! A volume is copied while it is written to, and the copy is the same.
+//! Tests that a volume copied while it is being written to ends up identical to its source.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use crate::writer::Writer;
 
 const MIB: u64 = 1 << 20;
 
-/// Inode number, mode, links, and content of each file and directory, by its path.
+/// Returns the inode number, mode, link count and content of each file and directory, keyed by path.
 fn content(dir: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, Vec<u8>)> {
     let mut found = BTreeMap::new();
     let mut left = vec![dir.to_owned()];
@@ -33,7 +33,7 @@ fn content(dir: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, Vec<u8>)> {
     found
 }
 
-/// A copy that is being made.
+/// A volume transfer in progress.
 struct Copying {
     source: Source,
     target: Target,
@@ -53,7 +53,7 @@ impl Copying {
         sent
     }
 
-    /// Sends the rest, mounts the copy, and compares it with the volume.
+    /// Sends the final round, mounts the copy, and compares it with the source volume.
     fn finish(mut self, place: &Place, dir: &Path) {
         volume::sync(dir).unwrap();
         let frozen = volume::freeze(dir).unwrap();
@@ -80,7 +80,7 @@ fn a_volume_moves_while_everything_changes() {
     let writer = Writer::start("everything", &dir);
     let mut copying = Copying::begin(&place, &image, &dir);
     for round in 0..6 {
-        // Some rounds are cut short, the first one too.
+        // Some rounds stop early, including the first.
         let pieces = Cell::new(0);
         let goes_on = || pieces.replace(pieces.get() + 1) < 10 || round % 3 != 0;
         copying.round(&goes_on);
@@ -132,7 +132,7 @@ fn what_is_deleted_takes_no_room_in_the_copy() {
     assert!(disk_bytes(&place.path("copy")) > 40 * MIB);
     fs::remove_file(dir.join("file")).unwrap();
     volume::sync(&dir).unwrap();
-    // ext4 discards some time after it has written that the blocks are free.
+    // ext4 discards blocks some time after it has committed that they are free.
     wait_until("the image has shrunk", || disk_bytes(&image) < 40 * MIB);
     thread::sleep(Duration::from_millis(100));
     copying.round(&|| true);

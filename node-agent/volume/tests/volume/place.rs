@@ -1,4 +1,4 @@
-//! A temporary directory for volumes. Nothing of it remains, also after a failure.
+//! A temporary directory for test volumes, which is unmounted and removed even if the test fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,14 +20,14 @@ impl Place {
         self.0.path().join(name)
     }
 
-    /// Makes a directory to mount in.
+    /// Creates a subdirectory to use as a mount point.
     pub(crate) fn dir(&self, name: &str) -> PathBuf {
         let dir = self.path(name);
         fs::create_dir(&dir).unwrap();
         dir
     }
 
-    /// Makes and mounts a volume, and says where its image is and where it is mounted.
+    /// Creates and mounts a volume. Returns its image path and mount point.
     pub(crate) fn volume(&self, size_bytes: u64) -> (PathBuf, PathBuf) {
         let (image, dir) = (self.path("image"), self.dir("volume"));
         volume::create(&image, size_bytes).unwrap();
@@ -46,29 +46,29 @@ impl Drop for Place {
     }
 }
 
-/// What e2fsck finds wrong in an image that isn't mounted.
+/// Runs e2fsck on an unmounted image, and returns its output if it finds errors.
 pub(crate) fn faults(image: &Path) -> Option<String> {
     wait_until_detached(image);
     let output = Command::new("e2fsck").arg("-fn").arg(image).output().unwrap();
     (!output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Waits for something that happens soon, but not at once.
+/// Polls until a condition holds. Panics after 60 seconds.
 pub(crate) fn wait_until(what: &str, is_so: impl Fn() -> bool) {
     let began = Instant::now();
     while !is_so() {
-        assert!(began.elapsed() < Duration::from_secs(60), "it never happened that {what}");
+        assert!(began.elapsed() < Duration::from_secs(60), "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Waits until no loop device has an image. One may stay for a moment, because another test looks at all devices, or starts
-/// a program.
+/// Waits until no loop device is backed by `image`. A device can linger while another test scans all devices
+/// or spawns a process.
 pub(crate) fn wait_until_detached(image: &Path) {
     wait_until("the image is detached", || devices(image).is_empty());
 }
 
-/// The loop devices that have an image.
+/// Lists the loop devices backed by `image`.
 pub(crate) fn devices(image: &Path) -> Vec<PathBuf> {
     let devices = fs::read_dir("/sys/block").unwrap().map(|entry| entry.unwrap().path());
     let has_image = |device: &PathBuf| {
@@ -77,7 +77,8 @@ pub(crate) fn devices(image: &Path) -> Vec<PathBuf> {
     devices.filter(has_image).collect()
 }
 
-/// Enlarges a volume, or says that this machine can't: it has no `CAP_SYS_RESOURCE`, capability 24.
+/// Grows a volume. Returns `false` if that fails because the process lacks `CAP_SYS_RESOURCE` (capability
+/// 24).
 pub(crate) fn grow(image: &Path, size_bytes: u64) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let mine = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap().trim();

@@ -1,4 +1,5 @@
-//! A program that changes files all the time. It is this test program once more, in a process of its own.
+//! Helper processes that write to a volume continuously. Each re-executes this test binary to run one ignored
+//! test.
 
 use std::env;
 use std::fs::{self, File, OpenOptions};
@@ -15,11 +16,11 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 const DIRECTORY: &str = "VOLUME_WRITER_DIRECTORY";
 
-/// The running program. It is killed when this is dropped.
+/// A running helper process, which is killed on drop.
 pub(crate) struct Writer(Child);
 
 impl Writer {
-    /// Starts the program `test`, one of the ignored tests below, in a directory.
+    /// Starts the helper named `test`, one of the ignored tests in this module, on the directory `dir`.
     pub(crate) fn start(test: &str, dir: &Path) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command
@@ -29,17 +30,17 @@ impl Writer {
         Self(command.spawn().unwrap())
     }
 
-    /// Whether the program has come to its end by itself.
+    /// Whether the helper process has exited.
     pub(crate) fn has_ended(&mut self) -> bool {
         self.0.try_wait().unwrap().is_some()
     }
 
-    /// Returns when the program stands still.
+    /// Sends SIGSTOP to the helper process and waits until it has stopped.
     pub(crate) fn stop(&self) {
         let pid = Pid::from_child(&self.0);
         kill_process(pid, Signal::STOP).unwrap();
         let (_, status) = waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap();
-        assert!(status.stopped(), "the writer has ended: {status:?}");
+        assert!(status.stopped(), "the writer exited unexpectedly: {status:?}");
     }
 }
 
@@ -51,16 +52,16 @@ impl Drop for Writer {
 }
 
 fn directory() -> PathBuf {
-    env::var_os(DIRECTORY).expect("this is a program for other tests").into()
+    env::var_os(DIRECTORY).expect("this helper must be started by another test").into()
 }
 
 fn random(below: u64) -> u64 {
     RandomState::new().build_hasher().finish() % below
 }
 
-/// Does whatever changes a file system, on at most 50 files.
+/// Performs random file system operations on at most 50 files.
 #[test]
-#[ignore = "a program for other tests"]
+#[ignore = "helper process for other tests"]
 fn everything() {
     let dir = directory();
     let file = |number| dir.join(format!("{}/file-{number}", number % 3));
@@ -86,9 +87,10 @@ fn write_somewhere(path: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// A database: writes 8 KiB at a random place of the file `database`, 1,000 times a second, and syncs each 20th time.
+/// Simulates a database: writes 8 KiB at a random offset of the file `database` 1,000 times a second, and
+/// syncs every 20th write.
 #[test]
-#[ignore = "a program for other tests"]
+#[ignore = "helper process for other tests"]
 fn database() {
     let file = OpenOptions::new().write(true).open(directory().join("database")).unwrap();
     let pages = file.metadata().unwrap().len() / 8192;
@@ -101,10 +103,10 @@ fn database() {
     }
 }
 
-/// Writes the numbers from zero on into the file `numbers`, each of them synced. How many there are stands in the file `synced`
-/// beside the volume.
+/// Appends consecutive numbers from zero to the file `numbers`, syncing each. Records their count in the file
+/// `synced` next to the volume.
 #[test]
-#[ignore = "a program for other tests"]
+#[ignore = "helper process for other tests"]
 fn numbers() {
     let (dir, new) = (directory(), directory().with_file_name("synced.new"));
     let file = OpenOptions::new().create_new(true).write(true).open(dir.join("numbers")).unwrap();
@@ -116,9 +118,9 @@ fn numbers() {
     }
 }
 
-/// Has the copy in the directory `copy` take all rounds in the file `rounds`.
+/// Applies all rounds in the file `rounds` to the replica in the directory `copy`.
 #[test]
-#[ignore = "a program for other tests"]
+#[ignore = "helper process for other tests"]
 fn taker() {
     let mut copy = SecondCopy::open(&directory().join("copy"), 1 << 30).unwrap();
     copy.begin().unwrap();

@@ -1,46 +1,44 @@
-//! What a migration costs: while it goes on, and in the end.
+//! Live progress and final statistics of a migration.
 
 use super::Side;
 use serde::{Deserialize, Serialize};
 
-/// What was measured. Written by the agents, a part by each side.
+/// Statistics of a migration. The source's and the target's agent each report a part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
-    /// What each side did, in order.
+    /// The timed steps of both sides, in order.
     pub steps: Vec<Step>,
-    /// The rounds in which memory went over while the task ran.
     pub rounds: Vec<Round>,
-    /// What went from source to target.
+    /// Bytes sent from source to target.
     pub bytes: Bytes,
-    /// How many of these bytes went while the task was frozen.
+    /// How much of `bytes` was sent while the task was frozen.
     pub frozen_bytes: u64,
     /// The task's memory when it was frozen, in bytes.
     pub memory_bytes: u64,
-    /// From the freeze on the source to the resume on the target, in µs.
+    /// Freeze time: from the freeze on the source to the resume on the target, in µs.
     pub freeze_us: u64,
-    /// How much of its processor time was taken from the task at most so that
-    /// it would converge, in percent.
+    /// Peak CPU throttling applied to the task to make pre-copy converge, in percent.
     pub throttle_percent: u32,
 }
 
 /// Bytes sent from source to target, by kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bytes {
-    /// Pages of memory that we carry.
+    /// Memory pages that Dray copies itself, outside of the CRIU images.
     pub memory: u64,
     /// Files of the container and its tmpfs mounts.
     pub files: u64,
-    /// What CRIU wrote.
+    /// The CRIU images.
     pub checkpoint: u64,
 }
 
 impl Bytes {
-    /// All kinds together.
+    /// Total bytes of all kinds.
     pub fn total(self) -> u64 {
         self.memory.saturating_add(self.files).saturating_add(self.checkpoint)
     }
 
-    /// Of each kind the larger one.
+    /// The field-wise maximum of two byte counts.
     #[must_use]
     pub fn max(self, other: Bytes) -> Bytes {
         Bytes {
@@ -51,58 +49,57 @@ impl Bytes {
     }
 }
 
-/// One timed piece of work.
+/// One timed step of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Who did it.
+    /// The side that performed the step.
     pub side: Side,
-    /// What.
     pub name: String,
-    /// When it began, in Unix µs on that node's clock.
+    /// When the step started, in Unix µs on the node's clock.
     pub began_us: u64,
-    /// How long it took, in µs.
+    /// Duration of the step, in µs.
     pub took_us: u64,
 }
 
-/// One round of copying while the task runs.
+/// Statistics of one pre-copy round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round {
-    /// Counts from one.
+    /// The round's number, starting at 1.
     pub number: u32,
-    /// Bytes that it sent.
     pub sent_bytes: u64,
-    /// Bytes that the task had changed again by its end.
+    /// Bytes that the task had dirtied again by the end of the round.
     pub dirty_bytes: u64,
-    /// How long it took, in µs.
+    /// Duration of the round, in µs.
     pub took_us: u64,
 }
 
-/// How a transfer goes, now. It is never replicated: an agent tells it to the
-/// leader, which keeps the last in memory.
+/// The live progress of a migration's data transfer. It is not written to the Raft log: the source reports it
+/// to the leader, which keeps the latest value in memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The round under way; counts from one.
+    /// The current pre-copy round, starting at 1.
     pub round: u32,
-    /// What was sent so far.
+    /// Bytes sent so far.
     pub sent: Bytes,
-    /// What is still to be sent, as far as is known.
+    /// Bytes known to be left to send.
     pub remaining_bytes: u64,
-    /// How fast the task changes its memory and files.
+    /// The rate at which the task dirties its memory and files.
     pub dirty_bytes_per_s: u64,
-    /// How fast bytes go over.
+    /// The measured transfer rate.
     pub bandwidth_bytes_per_s: u64,
-    /// How long the freeze would be, in µs; zero while it isn't known.
+    /// Estimated freeze time, in µs. Zero until an estimate is available.
     pub estimated_freeze_us: u64,
-    /// What of that would be for sending memory, in µs.
+    /// The part of the estimated freeze time for sending memory, in µs.
     pub estimated_memory_us: u64,
-    /// What of that would be for finding, reading and sending files, in µs.
+    /// The part of the estimated freeze time for finding, reading and sending files, in µs.
     pub estimated_files_us: u64,
-    /// How much of its processor time is taken from the task, in percent.
+    /// Current CPU throttling of the task, in percent.
     pub throttle_percent: u32,
 }
 
 impl Figures {
-    /// Drops what is more than any move has, so that a node can't fill the replicated state with figures.
+    /// Truncates the statistics to sizes that no real migration exceeds, so that a node can't bloat the
+    /// replicated state.
     pub fn bound(&mut self) {
         const STEPS_MAX: usize = 256;
         const STEP_NAME_BYTES_MAX: usize = 128;
@@ -112,8 +109,7 @@ impl Figures {
         self.rounds.truncate(ROUNDS_MAX);
     }
 
-    /// Takes in what one side measured. Reports may come twice; says whether
-    /// this one brought anything new.
+    /// Merges one side's statistics into these, ignoring duplicates. Returns whether anything changed.
     pub fn merge(&mut self, other: &Figures) -> bool {
         let old = self.clone();
         for step in other.steps.iter().filter(|step| !old.steps.contains(step)) {

@@ -1,73 +1,70 @@
-//! How a migration is done: what the workload's policy and the request say,
-//! and what both nodes can do.
+//! Migration parameters, derived from the workload's policy, the request's overrides, and the capabilities of
+//! both nodes.
 
 use crate::spec::{MigrationMode, OnTimeout, Verification};
 use serde::{Deserialize, Serialize};
 
-/// How a migration is done. Fixed when it is requested.
+/// The parameters of a migration, fixed when it is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// What was asked for.
+    /// The requested migration mode.
     pub mode: MigrationMode,
-    /// How the source finds the pages that change while the task runs.
+    /// How the source tracks dirty pages while the task runs.
     pub engine: Engine,
-    /// The source freezes the task once it expects it to be frozen for less.
+    /// The source freezes the task once the estimated freeze time is below this budget.
     pub downtime_budget_ms: u64,
-    /// How long it may take from its turn until the task is frozen.
+    /// Maximum time from when the migration leaves the queue until the task is frozen.
     pub timeout_ms: u64,
-    /// What happens when it takes longer. The leader sees to it: an agent
-    /// only judges by it how hard to try.
+    /// What happens when `timeout_ms` expires. The leader enforces this; the agent only uses it to decide how
+    /// hard to push for convergence.
     pub on_timeout: OnTimeout,
-    /// Most bytes a second that the source sends while the task runs.
+    /// Limit on the source's send rate while the task is running.
     pub bandwidth_bytes_per_s: Option<u64>,
     /// What both nodes compare before the commit.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
 }
 
-/// How long a task that has converged may be frozen before the migration is
-/// called off.
+/// How long a task may stay frozen after pre-copy has converged before the migration is aborted.
 const FROZEN_MS: u64 = 30_000;
 
 impl Terms {
-    /// Whether the task may run on the target before all of its memory has
-    /// come. Memory that the checkpoint carries comes with it in any case.
+    /// Whether the task may resume on the target before all of its memory has arrived. Memory in the CRIU
+    /// images always arrives first.
     pub fn is_postcopy(&self) -> bool {
         let asked = self.mode == MigrationMode::PostCopy || self.on_timeout == OnTimeout::PostCopy;
         asked && self.engine != Engine::None
     }
 
-    /// How long the task may be frozen before the migration is called off. If
-    /// all of its memory may have to go or be read while it is frozen, that is as long as
-    /// the whole transfer might have taken.
+    /// How long the task may stay frozen before the migration is aborted. If all memory may have to be sent
+    /// or read during the freeze, this is extended to the migration's timeout.
     pub fn frozen_ms(&self, forced: bool) -> u64 {
         let reads_everything = forced || self.engine == Engine::None || self.verify == Verification::Contents;
         if reads_everything { self.timeout_ms.max(FROZEN_MS) } else { FROZEN_MS }
     }
 }
 
-/// How changed pages are found, the best last.
+/// The mechanism that tracks the dirty pages of a running task. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Engine {
-    /// They aren't: everything goes while the task is frozen.
+    /// No tracking: all memory is sent while the task is frozen.
     #[default]
     None,
-    /// By the soft-dirty bits of the page tables.
+    /// Tracks dirty pages with the soft-dirty bits in the page tables.
     SoftDirty,
-    /// By asynchronous write protection through userfaultfd.
+    /// Tracks dirty pages with userfaultfd's asynchronous write protection.
     WriteProtect,
 }
 
 /// When the source may freeze the task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freeze {
-    /// As soon as it has converged.
+    /// Freeze as soon as pre-copy has converged.
     #[default]
     WhenReady,
-    /// Not yet: it goes on with its rounds, says that it has converged, and
-    /// waits for the others of its group.
+    /// Don't freeze yet: continue pre-copy, report convergence, and wait for the rest of the migration group.
     Wait,
-    /// At once, whatever is left to send.
+    /// Freeze immediately, however much is left to send.
     Now,
 }
 

@@ -1,4 +1,4 @@
-//! Checks the probes of a container.
+//! Validates a container's probes.
 
 use super::{Findings, check_duration};
 use crate::health::{Check, Health, Probe};
@@ -11,7 +11,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const HOUR: Duration = Duration::from_secs(3600);
 const HEADERS_MAX: usize = 32;
 const FAILURES_MAX: u32 = 100;
-/// The longest path of an HTTP request, and the longest name of a gRPC service, in bytes.
+/// Maximum length of an HTTP path, a header name or value, or a gRPC service name, in bytes.
 const TEXT_MAX: usize = 1024;
 
 pub(super) fn check_health(found: &mut Findings, path: &str, container: &Container) {
@@ -33,7 +33,7 @@ fn check_probe(found: &mut Findings, path: &str, probe: &Probe) {
         !longer,
         format!("{path}.timeout"),
         format!(
-            "{} is longer than the interval ({})",
+            "{} must not be longer than the interval ({})",
             humantime::format_duration(probe.timeout),
             humantime::format_duration(probe.interval)
         ),
@@ -51,7 +51,7 @@ fn check_probe(found: &mut Findings, path: &str, probe: &Probe) {
 
 fn check_question(found: &mut Findings, path: &str, check: &Check) {
     let mut check_port =
-        |kind: &str, port: u16| found.check(port > 0, format!("{path}.{kind}.port"), "0 is not a port");
+        |kind: &str, port: u16| found.check(port > 0, format!("{path}.{kind}.port"), "must be between 1 and 65535");
     match check {
         Check::Http { port, path: asked, scheme: _, headers } => {
             check_port("http", *port);
@@ -60,25 +60,26 @@ fn check_question(found: &mut Findings, path: &str, check: &Check) {
             found.check(
                 fine && asked.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#'),
                 format!("{path}.http.path"),
-                format!("{asked:?}: write a path that begins with / and has no spaces, such as /healthz"),
+                format!("invalid path {asked:?}: must start with / and contain no spaces, such as /healthz"),
             );
         }
         Check::Tcp { port } => check_port("tcp", *port),
         Check::Exec { command } => {
             let named = command.first().is_some_and(|program| !program.is_empty());
-            found.check(named, format!("{path}.exec.command"), "names no program");
+            found.check(named, format!("{path}.exec.command"), "must not be empty");
             let fine = command.iter().all(|word| !word.contains('\0'));
             found.check(fine, format!("{path}.exec.command"), "contains a NUL byte");
         }
         Check::Grpc { port, service } => {
             check_port("grpc", *port);
             let fine = service.len() <= TEXT_MAX && service.bytes().all(|byte| byte.is_ascii_graphic());
-            found.check(fine, format!("{path}.grpc.service"), format!("{service:?} can't name a service"));
+            found.check(fine, format!("{path}.grpc.service"), format!("invalid gRPC service name {service:?}"));
         }
     }
 }
 
-/// Names are tokens, and values have no control characters (RFC 9110, 5.1 and 5.5).
+/// Validates HTTP headers: names must be tokens, and values must have no control characters (RFC 9110, 5.1
+/// and 5.5).
 fn check_headers(found: &mut Findings, path: &str, headers: &BTreeMap<String, String>) {
     found.check(headers.len() <= HEADERS_MAX, path, format!("has more than {HEADERS_MAX} headers"));
     for (name, value) in headers {
@@ -87,7 +88,7 @@ fn check_headers(found: &mut Findings, path: &str, headers: &BTreeMap<String, St
         found.check(
             is_token && (1..=TEXT_MAX).contains(&name.len()),
             path,
-            format!("{name:?} is not a header name"),
+            format!("invalid header name {name:?}"),
         );
         let is_text =
             value.len() <= TEXT_MAX && value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());

@@ -1,4 +1,4 @@
-//! Checks what depends on a workload's kind: jobs, schedules, and how many tasks may be missing.
+//! Validates the settings that depend on a workload's type: jobs, schedules and disruption budgets.
 
 use super::{Findings, REPLICAS_MAX, Violation, check_duration};
 use crate::job::JobPolicy;
@@ -9,17 +9,17 @@ use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
-/// As humantime counts it, so that it is called one year.
+/// One year as humantime defines it, so that it is formatted as `1year`.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
     let (kind, ends) = (spec.kind, spec.kind.ends());
-    found.check(spec.job.is_none() || ends, "spec.job", "is only for `type: job` and `type: cron`");
-    found.check(spec.cron.is_none() || kind == WorkloadKind::Cron, "spec.cron", "is only for `type: cron`");
+    found.check(spec.job.is_none() || ends, "spec.job", "is only allowed for `type: job` and `type: cron`");
+    found.check(spec.cron.is_none() || kind == WorkloadKind::Cron, "spec.cron", "is only allowed for `type: cron`");
     found.check(
         spec.cron.is_some() || kind != WorkloadKind::Cron,
         "spec.cron",
-        "is missing: write, for instance, `cron: { schedule: \"30 3 * * *\" }`",
+        "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`",
     );
     if let Some(job) = spec.job.as_ref().filter(|_| ends) {
         check_job(found, job, spec.replicas);
@@ -28,7 +28,7 @@ pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
     found.check(
         !is_deleted || spec.cron.is_none(),
         "spec.job.ttlAfterFinished",
-        "would end the schedule: of a `cron` workload only the last run is kept anyway",
+        "is not allowed for `type: cron`: it would delete the schedule, and only the last run is kept anyway",
     );
     if let Some(cron) = &spec.cron {
         check_duration(found, "spec.cron.startingDeadline", cron.starting_deadline, SECOND, 30 * DAY);
@@ -36,7 +36,7 @@ pub(super) fn check_kind(found: &mut Findings, spec: &WorkloadSpec) {
     found.check(
         kind != WorkloadKind::Daemon || spec.replicas == 1,
         "spec.replicas",
-        "a daemon has one task on each node that fits: leave this out",
+        "is not allowed for a daemon, which runs one task on each eligible node",
     );
     check_interruptions(found, spec);
 }
@@ -48,14 +48,14 @@ fn check_job(found: &mut Findings, job: &JobPolicy, replicas: u32) {
         found.check(
             (1..=REPLICAS_MAX).contains(&number),
             field,
-            format!("{number}: use 1 to {REPLICAS_MAX}"),
+            format!("{number} is out of range: use 1 to {REPLICAS_MAX}"),
         );
     }
-    // A spec that was completed has as many replicas as completions.
+    // Once defaults are filled in, `replicas` equals `completions`.
     found.check(
         replicas == 1 || replicas == job.completions,
         "spec.replicas",
-        "a job has `job: { completions: ... }` instead",
+        "is not allowed for a job: use `job: { completions: ... }` instead",
     );
     if let Some(deadline) = job.active_deadline {
         check_duration(found, "spec.job.activeDeadline", deadline, SECOND, YEAR);
@@ -70,22 +70,22 @@ fn check_interruptions(found: &mut Findings, spec: &WorkloadSpec) {
     found.check(
         !starts_first || spec.kind == WorkloadKind::Service,
         "spec.update.order",
-        "only a service can have another task before an old one ends",
+        "`startFirst` is only allowed for `type: service`",
     );
     found.check(
         !starts_first || !spec.template.has_volumes(),
         "spec.update.order",
-        "a task with volumes can only start where its volumes are free: use `stopFirst`",
+        "`startFirst` is not allowed with volumes, which the old task must release first: use `stopFirst`",
     );
     found.check(
         spec.max_unavailable != Some(0) || starts_first || spec.kind.ends(),
         "spec.disruptionBudget.maxUnavailable",
-        "0 means that no task could ever be replaced: use 1, or `update: { order: startFirst }`",
+        "0 would prevent any task from being replaced: use 1, or `update: { order: startFirst }`",
     );
 }
 
-/// Everything wrong with a workload's schedule. It is checked when a user sends it, and not when the log is applied, because what
-/// a time zone means changes with its database.
+/// Validates a workload's cron schedule. This runs when a user submits the spec, not when the Raft log is
+/// applied, because the result depends on the scheduler's time zone database.
 pub fn schedule_violations(spec: &WorkloadSpec) -> Vec<Violation> {
     let Some(Err(error)) = spec.cron.as_ref().map(Schedule::of) else { return Vec::new() };
     let field = match error {

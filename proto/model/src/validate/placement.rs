@@ -1,4 +1,5 @@
-//! Checks placement rules and autoscaling. Rules that depend on the cluster's nodes cause warnings in the scheduler instead.
+//! Validates placement rules and autoscaling. Rules that depend on the cluster's nodes cause warnings in the
+//! scheduler instead.
 
 use super::{Findings, REPLICAS_MAX, check_duration, is_label_key};
 use crate::placement::{Affinity, Autoscaling};
@@ -6,23 +7,23 @@ use crate::selector::{Selector, contradiction};
 use crate::spec::{Template, WorkloadKind, WorkloadSpec};
 use std::time::Duration;
 
-/// The longest list of rules of one kind. Each is checked against every node.
+/// Maximum number of placement rules of one kind. Each rule is evaluated against every node.
 const RULES_MAX: usize = 16;
-/// The longest selector, in bytes.
+/// Maximum length of a selector, in bytes.
 const SELECTOR_BYTES_MAX: usize = 1024;
 
 pub(super) fn check_placement(found: &mut Findings, name: &str, spec: &WorkloadSpec) {
     let template = &spec.template;
     check_affinity(found, name, &template.affinity);
     check_keys(found, template);
-    // Longer ones are refused anyway, and would take long to compare.
+    // Skip oversized lists and selectors: they are rejected anyway, and would be slow to compare.
     let required = template.affinity.nodes.iter().take(RULES_MAX).filter_map(|rule| rule.require.as_ref());
     let required: Vec<_> = required.filter(|one| is_short(one)).collect();
     if let Some(key) = contradiction(&template.node_selector, &required) {
         found.check(
             false,
             "spec.template.affinity.nodes",
-            format!("no value of the label {key} meets `nodeSelector` and each `require`"),
+            format!("no value of the label {key} satisfies both `nodeSelector` and every `require`"),
         );
     }
     let has_neighbors = template.affinity.names_workloads();
@@ -32,11 +33,11 @@ pub(super) fn check_placement(found: &mut Findings, name: &str, spec: &WorkloadS
         found.check(
             spec.kind != WorkloadKind::Daemon || !is_used,
             format!("spec.template.{field}"),
-            "a daemon has one task on each node that fits: only rules about the node's labels apply",
+            "a daemon runs one task on each eligible node, so only node label rules are allowed",
         );
     }
     if let Some(autoscaling) = &spec.autoscaling {
-        found.check(spec.kind == WorkloadKind::Service, "spec.autoscaling", "is only for `type: service`");
+        found.check(spec.kind == WorkloadKind::Service, "spec.autoscaling", "is only allowed for `type: service`");
         check_autoscaling(found, autoscaling);
     }
 }
@@ -47,7 +48,7 @@ fn check_affinity(found: &mut Findings, name: &str, affinity: &Affinity) {
         found.check(
             rule.require.is_some() != rule.prefer.is_some(),
             &field,
-            "write either `require` or `prefer`",
+            "must have exactly one of `require` and `prefer`",
         );
         found.check(
             rule.require.iter().chain(&rule.prefer).all(is_short),
@@ -58,7 +59,7 @@ fn check_affinity(found: &mut Findings, name: &str, affinity: &Affinity) {
     for partner in &affinity.with {
         let field = "spec.template.affinity.with";
         found.check(!affinity.away_from.contains(partner), field, format!("{partner} is also in `awayFrom`"));
-        found.check(partner.as_str() != name, field, format!("{partner} is this workload: name others"));
+        found.check(partner.as_str() != name, field, format!("{partner} is this workload: list only other workloads"));
     }
 }
 
@@ -87,7 +88,7 @@ fn check_keys(found: &mut Findings, template: &Template) {
             found.check(
                 is_label_key(key),
                 &field,
-                format!("{key:?} is not a name: write one like `gpu` or `zone`"),
+                format!("invalid name {key:?}: use a label key such as `gpu` or `zone`"),
             );
             found.check(!keys[..i].contains(key), &field, format!("{key:?} is listed twice"));
         }
@@ -100,22 +101,22 @@ fn check_autoscaling(found: &mut Findings, autoscaling: &Autoscaling) {
     found.check(
         min_replicas >= 1,
         field("minReplicas"),
-        "use 1 or more: without a task there is no usage to scale by",
+        "must be at least 1: without a task there is no usage to scale on",
     );
     found.check(
         min_replicas <= max_replicas,
         field("minReplicas"),
-        format!("{min_replicas} is more than maxReplicas, which is {max_replicas}"),
+        format!("{min_replicas} exceeds maxReplicas ({max_replicas})"),
     );
     found.check(
         max_replicas <= REPLICAS_MAX,
         field("maxReplicas"),
-        format!("{max_replicas} is more than {REPLICAS_MAX}"),
+        format!("{max_replicas} exceeds the maximum of {REPLICAS_MAX}"),
     );
     found.check(
         target_cpu.0 > 0,
         field("targetCpu"),
-        "write the CPU that each task should use, such as 500m",
+        "must be greater than 0: set the target CPU usage per task, such as 500m",
     );
     check_duration(
         found,
@@ -144,7 +145,7 @@ mod tests {
         for (template, expected) in [
             (json!({"affinity": {"with": ["db"], "awayFrom": ["db"]}}), "affinity.with: db is also in"),
             (json!({"affinity": {"with": ["web"]}}), "affinity.with: web is this workload"),
-            (json!({"affinity": {"nodes": [{}]}}), "affinity.nodes[0]: write either"),
+            (json!({"affinity": {"nodes": [{}]}}), "affinity.nodes[0]: must have exactly one"),
             (
                 json!({"topologySpread": [{"key": "a"}, {"key": "a"}]}),
                 "topologySpread: \"a\" is listed twice",
@@ -161,12 +162,12 @@ mod tests {
                 json!({"affinity": {"nodes": [{"require": "a=1"}]}, "nodeSelector": {"a": "2"}}),
                 "affinity.nodes: no value",
             ),
-            (json!({"tolerations": ["a b"]}), "tolerations: \"a b\" is not a name"),
+            (json!({"tolerations": ["a b"]}), "tolerations: invalid name \"a b\""),
         ] {
             check(&json!({}), &template, &format!("spec.template.{expected}"));
         }
         let scaling = |min: u32| json!({"minReplicas": min, "maxReplicas": 2, "targetCpu": "1"});
-        check(&json!({"autoscaling": scaling(3)}), &json!({}), "spec.autoscaling.minReplicas: 3 is more");
+        check(&json!({"autoscaling": scaling(3)}), &json!({}), "spec.autoscaling.minReplicas: 3 exceeds");
         check(&json!({"autoscaling": scaling(1), "kind": "job"}), &json!({}), "spec.autoscaling: is only");
         check(
             &json!({"kind": "daemon"}),

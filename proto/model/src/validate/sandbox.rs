@@ -1,40 +1,42 @@
-//! Checks a container's `limits`, `tmpfs` and `security`.
+//! Validates a container's limits, tmpfs mounts and security context.
 
 use super::{Findings, MEMORY_MAX, mount_path_problem};
 use crate::resources::MemoryBytes;
 use crate::sandbox::SecurityContext;
 use crate::spec::Container;
 
-/// The range of `ulimits.nofile`. A move needs some descriptors in each process; the kernel takes no more than 2^30.
+/// Valid range of `ulimits.nofile`. A migration needs a few free descriptors in each process, and the kernel
+/// allows at most 2^30.
 const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
-/// The lowest I/O limits. Below them one request waits for seconds, during which its process can't be frozen or killed.
+/// Minimum I/O limits. Below them, a single request blocks for seconds, during which its process can't be
+/// frozen or killed.
 const IO_BPS_MIN: MemoryBytes = MemoryBytes(1 << 20);
 const IOPS_MIN: u32 = 10;
-/// Most entries of `tmpfs` in one container.
+/// Maximum number of tmpfs mounts per container.
 const TMPFS_MAX: usize = 32;
-/// The smallest tmpfs: one page. For the kernel, a size of zero is no limit.
+/// Minimum tmpfs size: one page. The kernel treats a size of zero as unlimited.
 const TMPFS_BYTES_MIN: u64 = 4096;
 
 /// The capabilities that a container may have (docs/security.md).
 const ALLOWED: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE MKNOD \
     NET_BIND_SERVICE NET_BROADCAST NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT SYS_NICE SYS_PTRACE SYS_RESOURCE";
 
-/// All other capabilities, and why no container gets them.
+/// The capabilities that no container may have, each with the reason.
 const REFUSED: [(&str, &str); 4] = [
-    ("ALL", "it includes NET_ADMIN and SYS_ADMIN; name those that the program needs"),
+    ("ALL", "it includes NET_ADMIN and SYS_ADMIN; list only the capabilities that the application needs"),
     (
         "NET_ADMIN",
-        "it opens the kernel's packet filter to the container, and a move would lose the routes and rules that it sets; \
-         use `allowFrom`, `egress` and `publish` instead",
+        "it exposes the kernel's netfilter to the container, and a migration would lose the routes and rules that it sets; \
+        use `allowFrom`, `egress` and `publish` instead",
     ),
     (
         "SYS_ADMIN BPF PERFMON CHECKPOINT_RESTORE",
-        "the sandbox forbids mounts, namespaces, BPF and the like; run such a program on the node itself",
+        "the sandbox forbids mounts, namespaces, BPF and similar operations; run the application directly on the node",
     ),
     (
         "AUDIT_CONTROL AUDIT_READ BLOCK_SUSPEND LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE SYSLOG SYS_BOOT SYS_MODULE SYS_PACCT \
          SYS_RAWIO SYS_TIME SYS_TTY_CONFIG WAKE_ALARM",
-        "it is a right over the whole node; run such a program on the node itself",
+        "it grants privileges over the whole node; run the application directly on the node",
     ),
 ];
 
@@ -63,7 +65,7 @@ fn check_io(found: &mut Findings, path: &str, container: &Container) {
     found.check(
         applies,
         path,
-        "limits only volumes, and this container has none: add a volume, or remove the limit",
+        "applies only to volumes, and this container has none: add a volume, or remove the limit",
     );
 }
 
@@ -85,10 +87,10 @@ fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
     for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
         let problem = match &tmpfs.mount_path {
             dir if dir == "/dev/shm" => {
-                Some("every container has /dev/shm: set its size by `shmSize`".into())
+                Some("/dev/shm is mounted in every container: set its size with `shmSize`".into())
             }
             dir if taken.contains(&dir) => {
-                Some(format!("something else is mounted at {dir:?}: choose another path"))
+                Some(format!("{dir:?} is already a mount point: choose another path"))
             }
             dir => mount_path_problem(dir),
         };
@@ -101,10 +103,10 @@ fn check_tmpfs(found: &mut Findings, path: &str, container: &Container) {
 fn check_capabilities(found: &mut Findings, path: &str, security: &SecurityContext) {
     let refusal = |name: &str| REFUSED.iter().find(|(names, _)| lists(names, name)).map(|(_, why)| why);
     let unknown =
-        |name: &str| format!("{name:?} is no capability: use a name of capabilities(7), such as NET_RAW");
+        |name: &str| format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW");
     for (i, name) in security.capabilities.add.iter().enumerate() {
         let problem =
-            refusal(name).map_or_else(|| unknown(name), |why| format!("no container gets {name}: {why}"));
+            refusal(name).map_or_else(|| unknown(name), |why| format!("capability {name} is not allowed: {why}"));
         found.check(lists(ALLOWED, name), format!("{path}.securityContext.capabilities.add[{i}]"), problem);
     }
     for (i, name) in security.capabilities.drop.iter().enumerate() {
@@ -113,7 +115,7 @@ fn check_capabilities(found: &mut Findings, path: &str, security: &SecurityConte
     }
 }
 
-/// Whether a list has a capability. People write `NET_RAW`, `CAP_NET_RAW` and `net_raw`.
+/// Whether a space-separated list contains a capability. Accepts `NET_RAW`, `CAP_NET_RAW` and `net_raw`.
 fn lists(names: &str, name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     let short = name.strip_prefix("CAP_").filter(|short| *short != "ALL").unwrap_or(&name);
@@ -131,10 +133,10 @@ mod tests {
         let tmpfs = |one, other| json!({"tmpfs": [{"mountPath": one}, {"mountPath": other}]});
         for (mut container, expected) in [
             (add("cap_net_raw"), ""),
-            (add("NET_ADMIN"), ".securityContext.capabilities.add[0]: no container gets NET_ADMIN"),
-            (add("cap_sys_admin"), ".securityContext.capabilities.add[0]: no container gets cap_sys_admin"),
-            (add("ALL"), ".securityContext.capabilities.add[0]: no container gets ALL"),
-            (add(""), ".securityContext.capabilities.add[0]: \"\" is no capability"),
+            (add("NET_ADMIN"), ".securityContext.capabilities.add[0]: capability NET_ADMIN is not allowed"),
+            (add("cap_sys_admin"), ".securityContext.capabilities.add[0]: capability cap_sys_admin is not allowed"),
+            (add("ALL"), ".securityContext.capabilities.add[0]: capability ALL is not allowed"),
+            (add(""), ".securityContext.capabilities.add[0]: unknown capability \"\""),
             (
                 json!({"securityContext": {"capabilities": {"drop": ["all", "SYS_ADMIN", "RAW"]}}}),
                 ".securityContext.capabilities.drop[2]",
@@ -143,11 +145,11 @@ mod tests {
             (json!({"shmSize": "1Ki"}), ".shmSize"),
             (json!({"ioLimits": {"writeBps": 0}}), ".ioLimits.writeBps: is too low"),
             (json!({"ioLimits": {"readIops": 1}}), ".ioLimits.readIops: is too low"),
-            (json!({"ioLimits": {"readIops": 100}}), ".ioLimits: limits only volumes"),
+            (json!({"ioLimits": {"readIops": 100}}), ".ioLimits: applies only to volumes"),
             (tmpfs("/run/lock", "/run"), ""),
-            (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: something else"),
+            (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: \"/run\" is already a mount point"),
             (tmpfs("/run", "/proc/sys"), ".tmpfs[1].mountPath"),
-            (tmpfs("/run", "/dev/shm"), ".tmpfs[1].mountPath: every container has"),
+            (tmpfs("/run", "/dev/shm"), ".tmpfs[1].mountPath: /dev/shm is mounted in every container"),
         ] {
             container["name"] = "main".into();
             container["image"] = "redis:7".into();

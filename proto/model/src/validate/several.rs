@@ -1,11 +1,11 @@
-//! Checks that the containers of a task fit together.
+//! Validates that the containers of a task are compatible with each other.
 
 use super::Findings;
 use crate::health::Health;
 use crate::several::CONTAINERS_MAX;
 use crate::spec::{Container, Template, VolumeMount};
 
-/// The longest name of one of several containers. It becomes a part of the names of directories.
+/// Maximum length of a container name in a multi-container task. The name becomes part of directory names.
 const NAME_MAX: usize = 40;
 
 pub(super) fn check_containers(found: &mut Findings, template: &Template) {
@@ -14,8 +14,8 @@ pub(super) fn check_containers(found: &mut Findings, template: &Template) {
         all.len() <= CONTAINERS_MAX,
         field,
         format!(
-            "{} containers are more than {CONTAINERS_MAX}; split them into several workloads. Compose services that share a \
-             volume become one workload: mount a shared directory of the nodes instead (docs/data.md)",
+            "{} containers exceed the maximum of {CONTAINERS_MAX}; split them into several workloads. Compose services that share a \
+            volume become one workload: mount a shared host directory instead (docs/data.md)",
             all.len()
         ),
     );
@@ -29,7 +29,7 @@ pub(super) fn check_containers(found: &mut Findings, template: &Template) {
         found.check(
             container.name.len() <= NAME_MAX,
             format!("{path}.name"),
-            format!("use at most {NAME_MAX} characters in a task with several containers"),
+            format!("must be at most {NAME_MAX} characters in a multi-container task"),
         );
         if container.is_init {
             check_init(found, &path, container);
@@ -69,7 +69,7 @@ fn check_init(found: &mut Findings, path: &str, container: &Container) {
         found.check(
             !is_set,
             format!("{path}.{field}"),
-            "an init container has ended before the task serves: leave this out",
+            "is not allowed on an init container, which exits before the task serves traffic",
         );
     }
 }
@@ -79,7 +79,7 @@ fn check_pair(found: &mut Findings, path: &str, container: &Container, earlier: 
     found.check(container.name != *other, format!("{path}.name"), format!("{other:?} is listed twice"));
     for (i, port) in container.ports.iter().enumerate() {
         let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
-        let problem = format!("container {other} has this port, too, and the containers share one network");
+        let problem = format!("container {other} already uses this port, and the containers share one network");
         found.check(
             theirs.clone().all(|theirs| theirs.port != port.port),
             format!("{path}.ports[{i}].port"),
@@ -95,7 +95,7 @@ fn check_pair(found: &mut Findings, path: &str, container: &Container, earlier: 
             .iter()
             .all(|theirs| theirs.name != volume.name || settings(theirs) == settings(volume));
         let problem = format!(
-            "container {other} mounts the same volume: write the same size, reserve, replicas, replicationInterval and maxLag in both"
+            "container {other} mounts the same volume: size, reserve, replicas, replicationInterval and maxLag must match"
         );
         found.check(agrees, format!("{path}.volumes[{i}]"), problem);
     }

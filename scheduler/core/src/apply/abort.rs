@@ -1,5 +1,4 @@
-//! The one place where a migration becomes `Aborted`. Commit is the other
-//! side of the same coin: see [`super::report`].
+//! The only place where a migration becomes `Aborted`. For the other outcome, commit, see [`super::report`].
 
 use super::volumes;
 use crate::moves;
@@ -8,16 +7,16 @@ use dray_model::event::Level;
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase, Task};
 
-/// Aborts a migration and its group if that isn't decided: the sources own
-/// the tasks as before. Says whether it did.
+/// Aborts a migration and its group unless they are already committed or aborted, and returns whether it did.
+/// The source nodes keep ownership of the tasks.
 pub(super) fn abort_undecided(state: &mut State, id: MigrationId, failure: &str) -> bool {
     let members = moves::of(state, id).unwrap_or_default();
-    // All of a group or none: it is committed by one entry, too.
+    // A group aborts atomically, just as it commits.
     if members.is_empty() || !members.iter().all(Migration::is_undecided) {
         return false;
     }
     for member in members {
-        let failure = if member.id == id { failure.to_owned() } else { format!("with {id}: {failure}") };
+        let failure = if member.id == id { failure.to_owned() } else { format!("group member {id} failed: {failure}") };
         abort_one(state, member, failure);
     }
     true
@@ -36,7 +35,7 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     if had_begun {
         volumes::abort(state, &migration);
     }
-    // The record first: its reservation is found through the task's revision.
+    // Write the migration first: its reservation is looked up through the task's revision.
     state.put_migration(migration);
     let now_ms = state.clock_ms();
     state.edit_task(&task, |task| {
@@ -46,7 +45,7 @@ fn abort_one(state: &mut State, mut migration: Migration, failure: String) {
     state.event(Level::Warning, format!("migration/{id}"), "Aborted", stays);
 }
 
-/// Aborts what fences a task, if anything does.
+/// Aborts the task's undecided migration, if any.
 pub(super) fn abort_of_task(state: &mut State, task: &Task, failure: &str) {
     let fencing = task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
     if let Some(id) = fencing.map(|migration| migration.id) {

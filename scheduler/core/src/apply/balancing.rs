@@ -1,4 +1,4 @@
-//! The balancer's settings, and preemption.
+//! Balancer configuration and preemption.
 
 use super::{overtaken, tasks};
 use crate::command::Preemption;
@@ -24,7 +24,7 @@ pub(super) fn configure(
     };
     let range = BalancerSettings::EAGERNESS;
     if !range.contains(&new.eagerness) {
-        let problem = format!("use {} to {}", range.start(), range.end());
+        let problem = format!("must be between {} and {}", range.start(), range.end());
         return Err(Refusal::Invalid { violations: vec![Violation { field: "eagerness".into(), problem }] });
     }
     if new != *old {
@@ -36,7 +36,7 @@ pub(super) fn configure(
     Ok(Reply::Done)
 }
 
-/// Stops all victims or none. They stay wanted, and are placed again wherever there is capacity.
+/// Stops all preemption victims, or none. The victims are rescheduled wherever there is capacity.
 pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Reply, Refusal> {
     let Preemption { pending, node, victims } = preemption;
     let priority = |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
@@ -51,11 +51,11 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> Result<Repl
     }
     let mode = state.balancer().mode;
     let why = match mode.migrates() {
-        true => "no migration that would free enough is possible".into(),
-        false => format!("the balancer's mode is `{mode}`, so it migrates nothing"),
+        true => "no migration could free enough capacity".into(),
+        false => format!("the balancer doesn't migrate tasks in mode `{mode}`"),
     };
     for victim in victims {
-        let message = format!("{pending} has a higher priority and needs its capacity on {node}; {why}");
+        let message = format!("preempted by higher-priority task {pending} on {node}; {why}");
         state.event(Level::Warning, format!("task/{victim}"), "Preempted", message);
         tasks::stop(state, victim)?;
     }

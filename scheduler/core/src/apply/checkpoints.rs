@@ -1,7 +1,7 @@
-//! Checkpoints begin, come to be or fail, and go.
+//! Checkpoint lifecycle: creation, completion, failure, restore and deletion.
 //!
-//! While one is being taken its task runs on at the same node and epoch: whatever would change that, a stop, the loss
-//! or a new start of the node, fails it by the same entry; a migration is refused.
+//! While a checkpoint is in progress, its task keeps its node and epoch. A task stop, node loss or node
+//! reboot fails the checkpoint in the same log entry, and migrations are refused.
 
 use super::{tasks, workloads};
 use crate::checkpoints::{after_boot, chain, restorable, surplus};
@@ -20,11 +20,11 @@ use dray_model::spec::{MigrationMode, OnTimeout, Template, WorkloadKind, Workloa
 use dray_model::{Checkpoint, CheckpointPhase, Desired, Node, Task, image};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many failed ones are kept of each workload, so that people can read why; besides the last attempt of its policy at
-/// each task.
+/// Number of failed checkpoints kept per workload for diagnosis, in addition to each task's latest periodic
+/// attempt.
 const FAILED_KEPT: usize = 20;
 
-/// What is to be taken.
+/// Parameters of a checkpoint to take.
 pub(super) struct Wanted<'a> {
     pub(super) task: &'a TaskId,
     pub(super) name: Option<&'a CheckpointName>,
@@ -33,7 +33,7 @@ pub(super) struct Wanted<'a> {
     pub(super) origin: Origin,
 }
 
-/// Asks the task's node to take a checkpoint.
+/// Records a new checkpoint, which makes the task's node take it.
 pub(super) fn create(state: &mut State, wanted: &Wanted<'_>) -> Result<Reply, Refusal> {
     let begin = check(state, wanted.task, wanted.base)?;
     let name = match wanted.name {
@@ -68,7 +68,7 @@ pub(super) fn create(state: &mut State, wanted: &Wanted<'_>) -> Result<Reply, Re
     Ok(Reply::Checkpoint { name })
 }
 
-/// Whether a name can be given.
+/// Returns the name unless a checkpoint already has it.
 fn free(state: &State, name: &CheckpointName) -> Result<CheckpointName, Refusal> {
     match state.checkpoint(name) {
         None => Ok(name.clone()),
@@ -76,7 +76,7 @@ fn free(state: &State, name: &CheckpointName) -> Result<CheckpointName, Refusal>
     }
 }
 
-/// A name that no checkpoint has: the entry's index is in it.
+/// Generates an unused checkpoint name from the task id and the log index.
 fn name_for(state: &State, task: &TaskId) -> CheckpointName {
     let mut number = state.applied();
     loop {
@@ -88,12 +88,12 @@ fn name_for(state: &State, task: &TaskId) -> CheckpointName {
         {
             return name;
         }
-        // A user has chosen just this one.
+        // A user has already taken this name.
         number += 1;
     }
 }
 
-/// What the task is now.
+/// Captures the task's current identity and spec for the checkpoint record.
 fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<Subject> {
     let workload = state.workload(&task.id.workload)?;
     let template = Template::clone(state.template(&task.id.workload, task.revision)?);
@@ -109,7 +109,7 @@ fn subject(state: &State, task: &Task, base: Option<&CheckpointName>) -> Option<
     })
 }
 
-/// What a node says of checkpoints.
+/// Applies a node's report about one checkpoint.
 pub(super) fn news(state: &mut State, node: &NodeName, report: &CheckpointReport) {
     let Some(checkpoint) = state.checkpoint(&report.checkpoint).cloned() else { return };
     let awaited = checkpoint.phase == CheckpointPhase::Taking && checkpoint.node == *node;
@@ -118,14 +118,15 @@ pub(super) fn news(state: &mut State, node: &NodeName, report: &CheckpointReport
         CheckpointNews::Failed { failure } if awaited => {
             fail(state, checkpoint, &format!("{node}: {failure}"));
         }
-        // What was decided meanwhile: the node learns that from its assignment.
+        // The checkpoint was decided in the meantime. The node learns the outcome from its assignment.
         CheckpointNews::Taken { .. } | CheckpointNews::Failed { .. } => {}
         CheckpointNews::Held { digest } => held(state, checkpoint, node, digest),
         CheckpointNews::Dropped => dropped(state, checkpoint, node),
     }
 }
 
-/// The file is there. A task that isn't to go on is ended by the same entry: it never runs past what the file shows.
+/// Marks a checkpoint `Ready`. Without `leave_running`, the same entry stops the task, so it never runs past
+/// the checkpointed state.
 fn taken(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, figures: CheckpointFigures) {
     let (name, task) = (checkpoint.name.clone(), checkpoint.subject.task.clone());
     let (node, leave_running) = (checkpoint.node.clone(), checkpoint.leave_running);
@@ -147,7 +148,8 @@ fn taken(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, figur
     }
 }
 
-/// Only Ready ones have a file to compare with. A node that has another one by that name hasn't got it.
+/// Records that a node holds a checkpoint's file. The node doesn't count as a holder if the digest differs,
+/// or if the checkpoint isn't `Ready` and so has no digest.
 fn held(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName, digest: &str) {
     if checkpoint.file.as_ref().is_none_or(|file| file.digest != digest) {
         dropped(state, checkpoint, node);
@@ -163,11 +165,11 @@ fn dropped(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName) {
     let (name, nobody) = (checkpoint.name.clone(), checkpoint.holders.is_empty());
     state.put_checkpoint(checkpoint);
     if nobody {
-        note(state, Level::Warning, &name, "Dropped", format!("{node} was the last that had its file"));
+        note(state, Level::Warning, &name, "FileLost", format!("the last copy of the checkpoint file, on {node}, is gone"));
     }
 }
 
-/// What isn't needed where it is goes.
+/// Releases checkpoint files from the nodes that no longer need to hold them.
 pub(super) fn release(state: &mut State) -> Result<Reply, Refusal> {
     for (name, holders) in surplus(state) {
         if let Some(checkpoint) = state.checkpoint(&name).cloned() {
@@ -177,20 +179,20 @@ pub(super) fn release(state: &mut State) -> Result<Reply, Refusal> {
     Ok(Reply::Done)
 }
 
-/// Whether this is what the node has said before.
+/// Whether a checkpoint report only repeats what the state already records.
 pub(super) fn is_known(state: &State, node: &NodeName, report: &CheckpointReport) -> bool {
     let CheckpointNews::Held { digest } = &report.news else { return false };
     let checkpoint = state.checkpoint(&report.checkpoint).filter(|c| c.holders.contains(node));
     checkpoint.and_then(|c| c.file.as_ref()).is_some_and(|file| file.digest == *digest)
 }
 
-/// A node says which files it has: it no longer has the others.
+/// Given a node's complete list of checkpoint files, removes the node as holder of all other checkpoints.
 pub(super) fn forget_unnamed(state: &mut State, node: &NodeName, named: &[CheckpointReport]) {
     let gone: Vec<Checkpoint> = unnamed(state, node, named).cloned().collect();
     gone.into_iter().for_each(|checkpoint| dropped(state, checkpoint, node));
 }
 
-/// The files that a node is said to have, and doesn't name.
+/// The checkpoints that the state lists as held by a node, but that the node didn't report.
 pub(super) fn unnamed<'a>(
     state: &'a State,
     node: &'a NodeName,
@@ -201,18 +203,18 @@ pub(super) fn unnamed<'a>(
     held.filter(move |c| !named.contains(&c.name))
 }
 
-/// A node is gone for good, and the files that it had.
+/// Removes a deleted node as holder of all checkpoint files.
 pub(super) fn forget_holder(state: &mut State, node: &Node) {
     let taken = state.checkpoints().values().filter(|c| c.node == node.name && c.needs.is_none());
     for checkpoint in taken.cloned().collect::<Vec<_>>() {
-        // Nobody could look that up any more.
+        // Copy the node's capabilities, which can't be looked up once the node is gone.
         let needs = Some(Box::new(node.about.capabilities.clone()));
         state.put_checkpoint(Checkpoint { needs, ..checkpoint });
     }
     forget_unnamed(state, &node.name, &[]);
 }
 
-/// The one place where a checkpoint becomes `Failed`. The oldest failed ones of a workload are forgotten for it.
+/// The only place where a checkpoint becomes `Failed`. Also prunes the workload's oldest failed checkpoints.
 fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
     let (name, workload) = (checkpoint.name.clone(), checkpoint.subject.task.workload.clone());
     let reason = failure.lines().next().unwrap_or_default();
@@ -231,7 +233,7 @@ fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
     tidy(state);
 }
 
-/// A workload's failed ones, the oldest first.
+/// A workload's failed checkpoints, oldest first.
 fn failed(state: &State, workload: &WorkloadName) -> Vec<CheckpointName> {
     let failed = state.checkpoints().values();
     let failed =
@@ -241,7 +243,8 @@ fn failed(state: &State, workload: &WorkloadName) -> Vec<CheckpointName> {
     failed.into_iter().map(|(_, name)| name).collect()
 }
 
-/// What a policy has asked for last, of each task of a workload: the next is due so long after it.
+/// The latest periodic checkpoint attempt for each task of a workload. The next attempt is scheduled relative
+/// to it.
 fn last_attempts(state: &State, workload: &WorkloadName) -> BTreeSet<CheckpointName> {
     let made = state.checkpoints().values();
     let made = made.filter(|c| c.reason == Origin::Policy && c.subject.task.workload == *workload);
@@ -254,12 +257,12 @@ fn last_attempts(state: &State, workload: &WorkloadName) -> BTreeSet<CheckpointN
     last.into_values().map(|(_, name)| name.clone()).collect()
 }
 
-/// A workload is gone: nobody asks why its checkpoints failed.
+/// Removes the failed checkpoints of a deleted workload.
 pub(super) fn forget_failed(state: &mut State, workload: &WorkloadName) {
     failed(state, workload).iter().for_each(|name| state.remove_checkpoint(name));
 }
 
-/// Fails all that are being taken and satisfy a condition.
+/// Fails all in-progress checkpoints that satisfy a condition.
 pub(super) fn fail_where(state: &mut State, failure: &str, condition: impl Fn(&Checkpoint) -> bool) {
     let taking = state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking && condition(c));
     for checkpoint in taking.cloned().collect::<Vec<_>>() {
@@ -267,41 +270,41 @@ pub(super) fn fail_where(state: &mut State, failure: &str, condition: impl Fn(&C
     }
 }
 
-/// Fails what is being taken of a task.
+/// Fails the task's in-progress checkpoint, if any.
 pub(super) fn fail_of_task(state: &mut State, task: &TaskId, failure: &str) {
     fail_where(state, failure, |checkpoint| checkpoint.subject.task == *task);
 }
 
-/// The planner's word that the time is up.
+/// Fails a checkpoint that the planner found past its deadline.
 pub(super) fn give_up(state: &mut State, name: &CheckpointName, failure: &str) -> Result<Reply, Refusal> {
     let checkpoint = existing(state, name)?;
     if checkpoint.phase != CheckpointPhase::Taking {
-        return Err(Refusal::Overtaken { what: format!("checkpoint {name} is being taken") });
+        return Err(Refusal::Overtaken { what: format!("checkpoint {name} is in progress") });
     }
     fail(state, checkpoint, failure);
     Ok(Reply::Done)
 }
 
-/// Forgets a checkpoint. Its file goes with the last that builds on it.
+/// Marks a checkpoint as deleted. Its file is kept as long as an incremental checkpoint depends on it.
 pub(super) fn delete(state: &mut State, name: &CheckpointName) -> Result<Reply, Refusal> {
     let checkpoint = existing(state, name)?;
     let restored = state.tasks().values().find(|task| task.restore.as_ref() == Some(name));
     if let Some(task) = restored {
         return Err(Refusal::CheckpointInUse { name: name.clone(), task: task.id.clone() });
     }
-    let message = format!("it was of {}", checkpoint.subject.task);
+    let message = format!("deleted checkpoint of task {}", checkpoint.subject.task);
     state.put_checkpoint(Checkpoint { deleted: true, ..checkpoint });
     tidy(state);
     note(state, Level::Info, name, "Deleted", message);
     Ok(Reply::Done)
 }
 
-/// Forgets what was deleted, but for what something that is wanted builds on.
+/// Removes the records of deleted checkpoints, except those that a live checkpoint depends on.
 fn tidy(state: &mut State) {
     let wanted = state.checkpoints().values().filter(|c| !c.deleted && c.phase != CheckpointPhase::Failed);
     let mut bases = BTreeSet::new();
     for checkpoint in wanted {
-        // Below one that is known, all are.
+        // Stop at the first base already seen: the rest of its chain has been seen too.
         chain(state, checkpoint).skip(1).take_while(|base| bases.insert(&base.name)).for_each(drop);
     }
     let deleted = state.checkpoints().values().filter(|c| c.deleted && !bases.contains(&c.name));
@@ -309,7 +312,7 @@ fn tidy(state: &mut State) {
     names.iter().for_each(|name| state.remove_checkpoint(name));
 }
 
-/// What is known of a file that came from outside.
+/// Metadata of an imported checkpoint file.
 pub(super) struct Imported<'a> {
     pub(super) subject: &'a Subject,
     pub(super) file: &'a CheckpointFile,
@@ -317,7 +320,7 @@ pub(super) struct Imported<'a> {
     pub(super) needs: &'a Capabilities,
 }
 
-/// It is on a node.
+/// Records a checkpoint file that was uploaded to `node`.
 pub(super) fn import(
     state: &mut State,
     node: &NodeName,
@@ -326,7 +329,7 @@ pub(super) fn import(
 ) -> Result<Reply, Refusal> {
     state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
     let name = free(state, name)?;
-    let message = format!("{} through {node}, {} bytes", subject.task, file.size_bytes);
+    let message = format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
     state.put_checkpoint(Checkpoint {
         name: name.clone(),
         subject: Subject { base: None, ..subject.clone() },
@@ -349,7 +352,7 @@ pub(super) fn import(
     Ok(Reply::Checkpoint { name })
 }
 
-/// The terms of what was taken elsewhere.
+/// Placeholder migration parameters for an imported checkpoint.
 fn nothing_to_do() -> Terms {
     Terms {
         mode: MigrationMode::StopCopy,
@@ -362,7 +365,7 @@ fn nothing_to_do() -> Terms {
     }
 }
 
-/// Makes a task what it was.
+/// Restores a checkpoint, either into its original task or as a new workload.
 pub(super) fn restore(
     state: &mut State,
     name: &CheckpointName,
@@ -375,7 +378,8 @@ pub(super) fn restore(
     }
 }
 
-/// The task ends, if it runs, and is placed as one that goes on from the checkpoint.
+/// Stops the original task if it is running, and marks it to be restored from the checkpoint at its next
+/// placement.
 fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &Subject) -> Result<Reply, Refusal> {
     check_place(state, name, subject)?;
     let id = &subject.task;
@@ -387,7 +391,7 @@ fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &Subject)
     state.edit_task(id, |task| {
         task.restore = Some(name.clone());
         if task.suspended.take().is_some() {
-            // What was said of its waiting isn't so any more.
+            // Clear the status message about the suspension.
             task.observed.message.clear();
         }
     });
@@ -395,23 +399,24 @@ fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &Subject)
     Ok(Reply::Task { task: id.clone() })
 }
 
-/// A node's machine was started anew: its tasks go back to their checkpoints that would do so after its loss.
+/// After a node reboot, restores the node's tasks from the checkpoints that would be used if the node were
+/// lost.
 pub(super) fn restore_on(state: &mut State, node: &NodeName) {
     let chosen = state.tasks_on(node).filter_map(|task| after_boot(state, task));
     let names: Vec<CheckpointName> = chosen.map(|checkpoint| checkpoint.name.clone()).collect();
     for name in names {
-        // Refused for a task that is surplus.
+        // The restore is refused for a task that the workload no longer needs.
         let _ = restore(state, &name, None);
     }
 }
 
-/// Whether what the checkpoint is of is still there, and the same.
+/// Checks that the checkpoint's task still exists and that its template is still compatible.
 fn check_place(state: &State, name: &CheckpointName, subject: &Subject) -> Result<(), Refusal> {
     let id = &subject.task;
     let no_place = |why: String| Refusal::NoPlace { name: name.clone(), task: id.clone(), why };
     let workload = &id.workload;
     let Some(found) = state.workload(workload) else {
-        return Err(no_place(format!("there is no workload {workload} any more")));
+        return Err(no_place(format!("workload {workload} no longer exists")));
     };
     if found.deleting {
         return Err(no_place(format!("workload {workload} is being deleted")));
@@ -427,13 +432,13 @@ fn check_place(state: &State, name: &CheckpointName, subject: &Subject) -> Resul
     let called = image::name(then);
     Err(no_place(match now {
         Some(now) if now != then && image::name(now) == called => {
-            format!("workload {workload} runs other content of image {called} since")
+            format!("image {called} of workload {workload} has a different digest now")
         }
-        _ => format!("the template of workload {workload} has changed since; apply the manifest of then"),
+        _ => format!("the template of workload {workload} has changed; apply the manifest that the checkpoint was taken with"),
     }))
 }
 
-/// A new workload with one task, which goes on from the checkpoint.
+/// Creates a workload with a single task that is restored from the checkpoint.
 fn restore_as(
     state: &mut State,
     name: &CheckpointName,
@@ -454,7 +459,7 @@ fn restore_as(
     Ok(Reply::Task { task: id })
 }
 
-/// The spec of a workload that has only the task of a checkpoint.
+/// Converts a checkpoint's workload spec into one with a single task.
 fn alone(spec: WorkloadSpec) -> WorkloadSpec {
     let kind = match spec.kind {
         WorkloadKind::Service | WorkloadKind::Daemon => WorkloadKind::Service,

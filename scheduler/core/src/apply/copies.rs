@@ -1,7 +1,7 @@
-//! Replicas of consistency groups: which node keeps them, of when they are, and why they are behind.
+//! Volume replicas of consistency groups: their node, their snapshot time, and why they lag.
 //!
-//! A complete replica is dropped only when a newer complete one exists, or when no replica is wanted any more and the primary's
-//! node is ready.
+//! A complete replica is dropped only when a newer complete replica exists, or when replication is no longer
+//! wanted and the primary's node is ready.
 
 use super::overtaken;
 use super::volumes::{existing_group, note};
@@ -14,12 +14,12 @@ use dray_model::event::Level as Severity;
 use dray_model::ids::NodeName;
 use dray_model::{Volume, VolumeCopy, VolumeId};
 
-/// A node is to receive the snapshots of a group from now on.
+/// Starts replicating a volume group to `node`.
 pub(super) fn begin(state: &mut State, id: &VolumeId, node: &NodeName) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let can_hold = state.is_ready(node) && state.node(node).is_some_and(|node| group.fits(node));
     if group.replica_node() == Some(node) || group.first().node == *node || !can_hold {
-        return Err(overtaken(format!("volume {id} can be copied to {node}")));
+        return Err(overtaken(format!("volume {id} can be replicated to {node}")));
     }
     for volume in group.to_vec() {
         retarget(state, volume, node);
@@ -37,7 +37,7 @@ fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
         }
     }
     let copy = there.into_iter().next().unwrap_or_else(|| {
-        note(state, Severity::Info, &volume.id, "Copying", format!("a second copy is made on {node}"));
+        note(state, Severity::Info, &volume.id, "Replicating", format!("creating a replica on {node}"));
         VolumeCopy {
             node: node.clone(),
             dir: volume.dir.copied(unique_entry(state)),
@@ -48,16 +48,17 @@ fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
     state.put_volume(Volume { copy: Some(copy), retired_replica, replication_error: None, ..volume });
 }
 
-/// A number for the entry that is being applied. A log that was restored from a copy uses its indexes again, in a new generation.
+/// A unique number for the entry being applied. It includes the generation, because a log restored from
+/// backup reuses indexes.
 fn unique_entry(state: &State) -> u64 {
     state.identity().generation().saturating_sub(1) * 1_000_000_000 + state.applied()
 }
 
-/// Nobody needs a group's replicas any more.
+/// Removes the replicas of a volume group that no longer needs them.
 pub(super) fn end(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     if group.policy().is_some() || !state.is_ready(&group.first().node) {
-        return Err(overtaken(format!("the replica of volume {id} is surplus")));
+        return Err(overtaken(format!("the replica of volume {id} is not needed")));
     }
     for volume in group.to_vec() {
         let volume = discard_replicas(state, volume);
@@ -66,13 +67,13 @@ pub(super) fn end(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
     Ok(Reply::Done)
 }
 
-/// Has the nodes remove a volume's replicas. The caller stores or removes the volume that is returned.
+/// Schedules a volume's replicas for removal. The caller must store or remove the returned volume.
 pub(super) fn discard_replicas(state: &mut State, volume: Volume) -> Volume {
     volume.replicas().for_each(|replica| state.discard_volume(&replica.node, replica.dir.clone()));
     Volume { copy: None, retired_replica: None, replication_error: None, ..volume }
 }
 
-/// A task is placed on a volume, and may write to it: replicas that were in sync begin to lag now.
+/// Marks a volume as writable by a newly placed task. Replicas that were in sync start to lag now.
 pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
     let lagging = |replica: VolumeCopy| match replica.in_sync {
         true => VolumeCopy { at_ms: Some(state.clock_ms()), in_sync: false, ..replica },
@@ -87,13 +88,13 @@ pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
     }
 }
 
-/// An idle volume is about to leave its node, so its replica must be compared with it once more. The replica may have been in sync for
-/// months, and its node's disk replaced since.
+/// Forces another sync of an idle volume's replica before the volume leaves its node. The replica may have
+/// been in sync for months, and its node's disk may have been replaced since.
 pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
     Volume { destination: volume.destination.clone(), ..open_for_writing(state, volume) }
 }
 
-/// Takes in what a node reports about replicas. An agent repeats its reports in each session.
+/// Applies a node's reports about volume replicas. Agents repeat these reports in each session.
 pub(super) fn news(state: &mut State, node: &NodeName, reports: &[CopyReport]) {
     for CopyReport { dir, outcome } in reports {
         let mut volumes = state.volumes().records().values();
@@ -118,18 +119,18 @@ pub(super) fn news(state: &mut State, node: &NodeName, reports: &[CopyReport]) {
     }
 }
 
-/// The replica has a newer snapshot, so a retired one is no longer needed.
+/// Records a replica's newer snapshot, and discards the retired replica that it supersedes.
 fn store(state: &mut State, volume: Volume, copy: VolumeCopy) {
     let node = &copy.node;
     if volume.copy.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
-        note(state, Severity::Info, &volume.id, "Copied", format!("{node} has a second copy"));
+        note(state, Severity::Info, &volume.id, "Replicated", format!("the replica on {node} is complete"));
     } else if volume.replication_error.is_some() {
         note(
             state,
             Severity::Info,
             &volume.id,
             "ReplicaCaughtUp",
-            format!("{node} receives snapshots again"),
+            format!("replication to {node} has resumed"),
         );
     }
     if let Some(retired) = &volume.retired_replica {
@@ -138,7 +139,7 @@ fn store(state: &mut State, volume: Volume, copy: VolumeCopy) {
     state.put_volume(Volume { copy: Some(copy), retired_replica: None, replication_error: None, ..volume });
 }
 
-/// The planner has found a group's replica missing or behind.
+/// Records why the planner found a volume group's replica missing or lagging.
 pub(super) fn note_error(state: &mut State, id: &VolumeId, reason: &str) -> Result<Reply, Refusal> {
     for volume in existing_group(state, id)?.to_vec() {
         set_error(state, volume, reason);
@@ -146,7 +147,7 @@ pub(super) fn note_error(state: &mut State, id: &VolumeId, reason: &str) -> Resu
     Ok(Reply::Done)
 }
 
-/// Records the latest reason. Only the first since the last snapshot makes an event.
+/// Stores the latest replication error. Only the first error since the last snapshot emits an event.
 fn set_error(state: &mut State, volume: Volume, reason: &str) {
     if volume.replication_error.is_none() {
         let message = match volume.replicas().find(|replica| replica.at_ms.is_some()) {
@@ -154,7 +155,7 @@ fn set_error(state: &mut State, volume: Volume, reason: &str) {
                 let lag = humantime::format_duration(VolumeGroup::lag(replica, state.clock_ms()));
                 format!("the replica on {} is {lag} behind: {reason}", replica.node)
             }
-            None => format!("there is no replica yet: {reason}"),
+            None => format!("the volume has no replica yet: {reason}"),
         };
         note(state, Severity::Warning, &volume.id, "ReplicaBehind", message);
     }

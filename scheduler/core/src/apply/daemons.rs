@@ -1,4 +1,5 @@
-//! Daemons have one task on each node that fits, also on nodes that join later. Each such node has a slot of the workload.
+//! Daemon workloads run one task on every eligible node, including nodes that join later. Each eligible node
+//! is assigned one of the workload's slots.
 
 use crate::place::{check_affinity, check_selector, check_taints};
 use crate::state::State;
@@ -7,7 +8,7 @@ use dray_model::spec::WorkloadKind;
 use dray_model::{Node, Workload};
 use std::collections::BTreeMap;
 
-/// The nodes are others now: gives each daemon a slot for each node that fits.
+/// Recomputes the slot of each eligible node for all daemon workloads. Call after nodes change.
 pub(super) fn seat_all(state: &mut State) {
     let daemons = state.workloads().values().filter(|workload| workload.spec.kind == WorkloadKind::Daemon);
     for daemon in daemons.cloned().collect::<Vec<_>>() {
@@ -18,7 +19,7 @@ pub(super) fn seat_all(state: &mut State) {
     }
 }
 
-/// The node of each slot. A node keeps its slot as long as it fits.
+/// Maps each slot of a daemon workload to its node. A node keeps its slot as long as it is eligible.
 pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeName> {
     if workload.spec.kind != WorkloadKind::Daemon {
         return BTreeMap::new();
@@ -30,11 +31,11 @@ pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeNam
                 .and(check_affinity(&template.affinity, node))
                 .is_ok()
     };
-    // A taint only keeps new tasks away: a daemon's task can't migrate, and a taint stops nothing.
+    // Taints only keep new tasks away: a daemon task can't migrate, and taints don't evict.
     let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
     let mut seats = workload.seats.clone();
     seats.retain(|_, name| state.node(name).is_some_and(fits));
-    // Those first that have a task of it: they may have been left out for a while.
+    // First the nodes that already have a task of the workload: they may have been ineligible for a while.
     for find in [present_slot, free_slot] {
         for node in state.nodes().values().filter(admits) {
             if !seats.values().any(|name| *name == node.name)
@@ -49,13 +50,13 @@ pub(super) fn seats(state: &State, workload: &Workload) -> BTreeMap<u32, NodeNam
 
 type Seats = BTreeMap<u32, NodeName>;
 
-/// The slot whose task is on this node, unless another node has it by now.
+/// The slot of the workload's task on this node, unless the slot has been reassigned to another node.
 fn present_slot(state: &State, workload: &Workload, seats: &Seats, node: &NodeName) -> Option<u32> {
     let mut there = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
     there.find(|task| !seats.contains_key(&task.id.slot)).map(|task| task.id.slot)
 }
 
-/// The first slot that nobody has and whose volumes, if there are any, are on this node.
+/// The first unassigned slot whose volumes, if any, are on this node.
 fn free_slot(state: &State, workload: &Workload, seats: &Seats, node: &NodeName) -> Option<u32> {
     let suits = |slot: &u32| {
         let id = TaskId { workload: workload.name.clone(), slot: *slot };

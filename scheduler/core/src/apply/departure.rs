@@ -1,7 +1,8 @@
-//! Nodes go for good.
+//! Permanent removal of nodes.
 //!
-//! Only a user can know that a machine won't come back. Until then its tasks may have to wait for it, and it counts among
-//! the nodes of which the leader has to hear half before it declares any other one lost.
+//! Only a user can know that a machine won't come back. Until the node is deleted, its tasks may have to wait
+//! for it, and it counts toward the half of the nodes that the leader must hear from before declaring another
+//! node lost.
 
 use super::nodes::{existing, note};
 use super::{checkpoints, daemons, images, report, volumes};
@@ -12,13 +13,13 @@ use dray_model::event::Level;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Liveness, Volume, VolumeId};
 
-/// Notes that a machine is off for good. The planner does the rest.
+/// Marks a node as permanently shut down. The planner removes it later.
 pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !force && node.liveness == Liveness::Ready {
         return Err(Refusal::NodeReady { node: name.clone() });
     }
-    // Whoever has second copies goes on from them.
+    // Tasks with volume replicas can fail over, so they lose nothing.
     let loses_something = |id: &TaskId| {
         let counts = state.task(id).is_some_and(|task| !state.is_seated(task) && !state.is_done(task));
         counts && !state.has_heir(id)
@@ -39,17 +40,18 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> Result<
             node.deleting = true;
         });
         daemons::seat_all(state);
-        note(state, Level::Info, name, "Deleting", "its machine is off for good".into());
+        note(state, Level::Info, name, "Deleting", "node is marked as permanently shut down".into());
     }
     Ok(Reply::Done)
 }
 
-/// Its tasks that nobody else may run as long as it may come back.
+/// The node's tasks that can't be rescheduled as long as the node might come back.
 fn waiting(state: &State, name: &NodeName) -> Vec<TaskId> {
     state.tasks_on(name).filter(|task| !state.is_vacant(task)).map(|task| task.id.clone()).collect()
 }
 
-/// Forgets a node: its tasks may start elsewhere, and what it had is gone.
+/// Removes a node from the state. Its tasks may be rescheduled; its images, checkpoint files and volumes are
+/// forgotten.
 pub(super) fn remove(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !state.has_left(&node) {
@@ -64,6 +66,6 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> Result<Reply, Refusa
     volumes::forget_node(state, name);
     state.remove_node(&node);
     daemons::seat_all(state);
-    note(state, Level::Info, name, "Deleted", "a machine of that name would be a new node".into());
+    note(state, Level::Info, name, "Deleted", "node removed; a machine with the same name will register as a new node".into());
     Ok(Reply::Done)
 }

@@ -1,4 +1,5 @@
-//! Names what a user has changed of a workload, for its event. Values are left out, because variables may hold passwords.
+//! Lists the changed fields of a workload for its update event. Values are omitted because environment
+//! variables may hold passwords.
 
 use dray_model::Workload;
 use serde_json::{Value, json};

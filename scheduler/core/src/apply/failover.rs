@@ -1,4 +1,5 @@
-//! A replica becomes the primary: because the primary's node is lost, or because an idle group has to leave its node.
+//! Promotes a volume replica to primary, when the primary's node is lost or an idle volume group must leave
+//! its node.
 
 use super::copies::{discard_replicas, require_fresh_snapshot};
 use super::overtaken;
@@ -11,18 +12,18 @@ use dray_model::event::Level as Severity;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Desired, Volume, VolumeCopy, VolumeDir, VolumeId};
 
-/// A slot goes on from the second copies of its volumes, because their node is lost.
+/// Fails a slot over to its volume replicas automatically, because the primary's node is lost.
 pub(super) fn take_over(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
     if !state.has_heir(task) {
-        return Err(overtaken(format!("{task} can go on from second copies")));
+        return Err(overtaken(format!("{task} can fail over to its volume replicas")));
     }
     force(state, task)
 }
 
-/// Fails a slot over to its replica, however far behind that is.
+/// Fails a slot over to its volume replicas regardless of replication lag.
 pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> {
     let refuse = |why: String| Refusal::NoFailover { task: task.clone(), why };
-    let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("it has no volumes".into()))?;
+    let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("the task has no volumes".into()))?;
     match group.failover() {
         Ok(_) | Err(FailoverBlocker::TooFarBehind { .. }) => {}
         Err(blocker) => return Err(refuse(blocker.to_string())),
@@ -30,11 +31,12 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> 
     let lost = &group.first().node;
     if state.task(task).is_some_and(|task| !state.is_vacant(task)) {
         return Err(refuse(format!(
-            "it may still be running on {lost}; if that machine is off, run `clusterctl delete node {lost} --force`"
+            "the task may still be running on {lost}; if that machine is off, run `clusterctl delete node {lost} --force`"
         )));
     }
     let ended_ms = state.node(lost).map_or(state.clock_ms(), |node| node.since_ms);
-    // If the node comes back before the task is placed, the task must not resume there, on the volumes that are left behind.
+    // If the node comes back before the task is rescheduled, the task must not resume there on the detached
+    // volumes.
     if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_ended(task)) {
         state.edit_task(task, |task| task.desired = Desired::Stop);
     }
@@ -42,17 +44,18 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> Result<Reply, Refusal> 
     Ok(Reply::Done)
 }
 
-/// The complete replica becomes the slot's volumes; without one, all of them begin empty. What the lost node had is kept, in case
-/// it comes back. The task may have written until `ended_ms`.
+/// Promotes a slot's complete replica to primary, or recreates all its volumes empty if there is none. The
+/// lost node's volumes are kept in case it comes back. `ended_ms` is the latest time at which the task may
+/// have written.
 pub(super) fn go_on(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
     let (volumes, lost) = (group.to_vec(), group.first().node.clone());
     let Some(complete) = group.complete_replica().cloned() else { return begin_anew(state, volumes) };
     let missing = match complete.in_sync {
-        true => "nothing is missing".to_owned(),
+        true => "no writes were lost".to_owned(),
         false => {
             let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
-            format!("what was written in the last {lag} is missing")
+            format!("the last {lag} of writes are missing")
         }
     };
     let promoted: Vec<Volume> = volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
@@ -64,22 +67,22 @@ pub(super) fn go_on(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let kept = leave_behind(state, volumes.into_iter().map(without_promoted).collect());
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(
-            "goes on from the second copy on {}, because {lost} is lost: {missing}; what is on {lost} is kept as volume {kept}",
+            "failed over to the replica on {} because {lost} is lost: {missing}; the data on {lost} is kept as volume {kept}",
             volume.node
         );
-        note(state, Severity::Warning, &volume.id, "TookOver", message);
+        note(state, Severity::Warning, &volume.id, "FailedOver", message);
         state.put_volume(Volume { created_ms: state.clock_ms(), ..volume });
     }
 }
 
-/// A volume whose primary is its part of a complete replica, and that has no replicas.
+/// Returns the volume with its part of the group's complete replica as primary, and with no replicas.
 fn promoted(volume: &Volume, complete: &VolumeCopy) -> Option<Volume> {
     let VolumeCopy { node, dir, .. } = counterpart(volume, complete)?.clone();
     let (copy, retired_replica, replication_error, destination) = (None, None, None, None);
     Some(Volume { node, dir, copy, retired_replica, replication_error, destination, ..volume.clone() })
 }
 
-/// An idle group has reached another node with every write, and lives there from now on.
+/// Completes the move of an idle volume group by promoting its in-sync replica.
 pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let is_there = group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
@@ -97,7 +100,8 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal
     Ok(Reply::Done)
 }
 
-/// A migration has brought a group to another node. If the replica was there, the two nodes change roles.
+/// Moves a slot's volumes to the target of a committed migration. If the target held the replica, the two
+/// nodes swap roles.
 pub(super) fn follow_task(
     state: &mut State,
     slot: &TaskId,
@@ -118,20 +122,20 @@ pub(super) fn follow_task(
     }
 }
 
-/// Makes a primary that has every write so far the volume's only replica. The caller names the new primary.
+/// Turns an up-to-date primary into the volume's only replica. The caller sets the new primary.
 fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
     let (node, dir) = (volume.node.clone(), volume.dir.clone());
     let copy = Some(VolumeCopy { node, dir, at_ms: Some(state.clock_ms()), in_sync });
     Volume { copy, ..discard_replicas(state, volume) }
 }
 
-/// Has the nodes remove a volume's primary and replicas. The caller names the new primary.
+/// Schedules a volume's primary and replicas for removal. The caller sets the new primary.
 fn abandon(state: &mut State, volume: Volume) -> Volume {
     state.discard_volume(&volume.node, volume.dir.clone());
     discard_replicas(state, volume)
 }
 
-/// A user wants an idle group on another node.
+/// Handles a user's request to move an idle volume group to another node.
 pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let node = state.node(to).ok_or_else(|| Refusal::UnknownNode { node: to.clone() })?;
@@ -140,7 +144,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> R
     if destination.is_some() {
         if !group.is_idle() {
             return refuse(format!(
-                "is in use; `clusterctl migrate {} --to {to}` moves it with its task",
+                "is in use; run `clusterctl migrate {} --to {to}` to migrate it with its task",
                 id.task
             ));
         }
@@ -148,7 +152,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> R
             return Err(Refusal::VolumeAway { id: id.clone(), node: group.first().node.clone() });
         }
         if !node.is_open() || !group.fits(node) {
-            return refuse(format!("can't move to {to}, which is lost, cordoned or short of disk capacity"));
+            return refuse(format!("can't be moved to {to}: the node is lost, cordoned or has insufficient disk capacity"));
         }
     }
     for volume in group.to_vec() {

@@ -1,4 +1,4 @@
-//! Volumes become larger while their tasks run.
+//! Online expansion of volumes while their tasks run.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -9,15 +9,16 @@ use dray_model::validate::Violation;
 use dray_model::{Migration, Volume, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A volume that is to be larger than it is, or to have another reservation.
+/// A pending increase of a volume's size, or change of its reservation.
 struct Growth {
     volume: Volume,
     wanted: VolumeMount,
-    /// Where the manifest asks for the volume.
+    /// Path of the volume in the manifest.
     field: String,
 }
 
-/// What a template makes larger of the volumes that a workload's tasks have. Tasks of earlier revisions get theirs when they are replaced.
+/// The volume expansions that a template requires for a workload's placed tasks. Tasks of older revisions are
+/// expanded when they are replaced.
 fn growths(state: &State, workload: &Workload, template: &Template) -> Vec<Growth> {
     let tasks = state.tasks_of(&workload.name);
     let present = tasks.filter(|task| task.revision == workload.revision && task.node.is_some());
@@ -38,7 +39,7 @@ fn growths(state: &State, workload: &Workload, template: &Template) -> Vec<Growt
     growths
 }
 
-/// Refuses a template whose volumes can't grow where they are.
+/// Refuses a template whose volumes can't be expanded on their current nodes.
 pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> Result<(), Refusal> {
     let mut promised: BTreeMap<NodeName, u64> = BTreeMap::new();
     let mut violations = Vec::new();
@@ -50,15 +51,15 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
         let moves = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
         let problem = if let Some(migration) = state.migrations().values().find(moves) {
             format!(
-                "volume {} can't grow while {} moves it; apply this again afterwards",
+                "volume {} can't be expanded during migration {}; apply again when the migration has finished",
                 volume.id, migration.id
             )
         } else if *on_node > free {
-            // In whole MiB, for people.
+            // Round down to whole MiB for readability.
             let (more, free) = (MemoryBytes(more), MemoryBytes(free >> 20 << 20));
             let (id, node, task) = (&volume.id, &volume.node, &volume.id.task);
             format!(
-                "volume {id} needs {more} more, and {node} has {free} left; `clusterctl migrate {task}` may find it more room"
+                "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl migrate {task}` to move it to a node with more space"
             )
         } else {
             continue;
@@ -68,15 +69,15 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
 }
 
-/// Makes the volumes of a workload's tasks as large as its template says.
+/// Expands the volumes of a workload's tasks to the sizes in the template.
 pub(super) fn grow_all(state: &mut State, workload: &Workload, template: &Template) {
     for Growth { volume, wanted, .. } in growths(state, workload, template) {
         state.put_volume(grown(volume, &wanted));
     }
 }
 
-/// A volume with at least the size that a template wants, and with its reservation. The planner replaces a replica that no longer
-/// fits its node.
+/// Returns the volume with at least the requested size and with the requested reservation. The planner
+/// replaces a replica that no longer fits on its node.
 pub(super) fn grown(volume: Volume, wanted: &VolumeMount) -> Volume {
     let size_bytes = volume.size_bytes.max(wanted.size.0);
     Volume { size_bytes, reserved_bytes: wanted.reserve.map_or(size_bytes, |reserve| reserve.0), ..volume }

@@ -1,4 +1,4 @@
-//! A cluster whose log has lost entries is on hold until an operator decides. See [`crate::admission`].
+//! Puts a cluster whose log has lost entries on hold until an operator resumes it. See [`crate::admission`].
 
 use super::abort::abort_where;
 use super::overtaken;
@@ -9,10 +9,11 @@ use crate::state::State;
 use dray_model::event::Level as Severity;
 use dray_model::{LogMismatch, LogPosition, NodeName, Volume};
 
-/// Generation N uses epochs and migration ids from N times this. They name directories on the nodes, and lost entries have used some.
+/// Generation N allocates epochs and migration ids from N times this value. The ids name directories on the
+/// nodes, so ids used by lost log entries must not be reused.
 const IDS_PER_GENERATION: u64 = 1_000_000;
 
-/// Refuses everything that changes the cluster while it is on hold. Users can still look at tasks and export their data.
+/// Refuses all changes while the cluster is on hold. Users can still inspect tasks and export their data.
 pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
     let is_harmless = matches!(
         op,
@@ -40,8 +41,9 @@ pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
     let hold = state.identity().hold().cloned().ok_or(Refusal::ClusterNotOnHold)?;
     state.identity_mut().resume();
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
-    // In the lost entries, a migration's target or a replica may have become the only current copy of a volume. So they are
-    // neither removed nor written to. The log forgets them, and records them again when their nodes report them.
+    // The lost entries may have made a migration's target or a replica the only current copy of a volume, so
+    // these must be neither removed nor overwritten. Forget them; they are recorded again when their nodes
+    // report them.
     abort_where(state, "the cluster was resumed from an old log", |_| true);
     for volume in state.volumes().records().values().cloned().collect::<Vec<_>>() {
         state.put_volume(Volume { copy: None, retired_replica: None, replication_error: None, ..volume });
@@ -50,7 +52,7 @@ pub(super) fn resume(state: &mut State) -> Result<Reply, Refusal> {
         state.forget_discarded_volumes(&node);
     }
     let message =
-        format!("follows the older log from now on, as generation {}", state.identity().generation());
+        format!("cluster resumed from the older log as generation {}", state.identity().generation());
     for node in hold.nodes.keys() {
         state.event(Severity::Warning, format!("node/{node}"), "ClusterResumed", message.clone());
     }

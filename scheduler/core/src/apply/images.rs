@@ -1,4 +1,4 @@
-//! Images reach nodes, and leave them.
+//! Imports and deletes images, and tracks which nodes hold them.
 
 use super::nodes;
 use crate::outcome::Reply;
@@ -9,7 +9,7 @@ use dray_model::event::Level;
 use dray_model::ids::NodeName;
 use dray_model::image::{self, Image};
 
-/// An import decides what a name leads to.
+/// Records an image imported on `node`, and points `reference` at its digest.
 pub(super) fn import(
     state: &mut State,
     node: &NodeName,
@@ -24,7 +24,7 @@ pub(super) fn import(
     let pinned = image::pinned(reference, digest);
     let mut holders = state.image(&pinned).map(|image| image.holders.clone()).unwrap_or_default();
     holders.insert(node.clone());
-    // Its name leads to it again.
+    // The image is tagged again, so drop its digest-pinned record.
     state.remove_image(&pinned);
     state.put_image(Image {
         reference: reference.to_owned(),
@@ -33,11 +33,11 @@ pub(super) fn import(
         holders,
         imported_ms: state.clock_ms(),
     });
-    note(state, reference, "Imported", format!("{digest} through {node}"));
+    note(state, reference, "Imported", format!("{digest} imported on {node}"));
     Ok(Reply::Done)
 }
 
-/// Has all nodes drop an image that nothing needs.
+/// Deletes an unused image from all nodes.
 pub(super) fn delete(state: &mut State, reference: &str) -> Result<Reply, Refusal> {
     let unknown = || Refusal::UnknownImage { reference: reference.into() };
     let image = state.images().get(reference).ok_or_else(unknown)?;
@@ -45,11 +45,11 @@ pub(super) fn delete(state: &mut State, reference: &str) -> Result<Reply, Refusa
         return Err(Refusal::ImageInUse { reference: reference.into(), user });
     }
     retire(state, reference);
-    note(state, reference, "Deleted", "the nodes that have it drop it".into());
+    note(state, reference, "Deleted", "image is being removed from all nodes".into());
     Ok(Reply::Done)
 }
 
-/// The content goes by name and digest from now on.
+/// Untags an image. From now on it is known only by its digest-pinned reference.
 fn retire(state: &mut State, reference: &str) {
     let Some(image) = state.images().get(reference).cloned() else { return };
     state.remove_image(reference);
@@ -58,34 +58,35 @@ fn retire(state: &mut State, reference: &str) {
     }
 }
 
-/// Notes who has an image.
+/// Records whether a node holds an image.
 pub(super) fn hold(state: &mut State, node: &NodeName, report: &ImageReport) {
     if let Some(key) = key(state, report) {
         state.set_holder(&key, node, !report.removed);
     }
 }
 
-/// Whether this is what the node has said before.
+/// Whether an image report only repeats what the state already records.
 pub(super) fn is_known(state: &State, node: &NodeName, report: &ImageReport) -> bool {
     let image = key(state, report).and_then(|key| state.images().get(&key));
     image.is_some_and(|image| image.holders.contains(node) != report.removed)
 }
 
-/// What a node has had is gone.
+/// Removes a deleted node as holder of all images.
 pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     let held = state.images().values().filter(|image| image.holders.contains(node));
     let held: Vec<(String, bool)> =
         held.map(|image| (image.reference.clone(), image.holders.len() == 1)).collect();
     for (reference, is_last) in held {
         if is_last {
-            let message = format!("{node} was the last that had it; import it again");
-            state.event(Level::Warning, format!("image/{reference}"), "Gone", message);
+            let message = format!("the last copy of the image was on {node}; import it again");
+            state.event(Level::Warning, format!("image/{reference}"), "ImageLost", message);
         }
         state.set_holder(&reference, node, false);
     }
 }
 
-/// What the cluster calls an image that a node reports. Only a user's import says what a name leads to.
+/// The state's key for an image that a node reports. Only a user's import can change the digest that a tag
+/// points to.
 pub(super) fn key(state: &State, report: &ImageReport) -> Option<String> {
     state.image(&image::pinned(&report.reference, &report.digest)).map(|known| known.reference.clone())
 }

@@ -1,12 +1,12 @@
-//! The runs of jobs: how they begin, end, and are left out.
+//! Starts, finishes and skips job runs.
 //!
 //! ```text
-//! job:  applied -> run 1 ends                 a new template, or a restart, begins another run
+//! job:  applied -> run 1 ends                 a new template or a restart starts another run
 //! cron: applied -> (due) run 2 ends -> (due) run 3 ends -> ...
 //! ```
 //!
-//! Each run is a revision of its own. A task that has ended is done for its run: it isn't placed again, whatever becomes of its
-//! node.
+//! Each run is a separate revision. A task that has finished is not rescheduled within its run, even if its
+//! node is lost.
 
 use super::overtaken;
 use super::workloads::{existing, note};
@@ -19,12 +19,12 @@ use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::job::{RUNS_KEPT, Run};
 use dray_model::update::Failure;
 
-/// Writes a job whose newest revision is a run that begins now. One that goes on is over.
+/// Stores a job and starts a run of its newest revision. A run that is still active is marked as failed.
 pub(super) fn put_run(state: &mut State, mut workload: Workload) {
     let began_ms = state.clock_ms();
     let first = TaskId { workload: workload.name.clone(), slot: 0 };
     if let Some(last) = workload.runs.values_mut().next_back().filter(|last| last.ended_ms.is_none()) {
-        let why = "another run began before this one had ended".into();
+        let why = "replaced by a new run before it finished".into();
         last.ended_ms = Some(began_ms);
         last.failure = Some(Failure { task: first, why, said: String::new() });
     }
@@ -35,31 +35,31 @@ pub(super) fn put_run(state: &mut State, mut workload: Workload) {
     state.put_workload(workload);
 }
 
-/// A run is due.
+/// Starts the cron run scheduled for `due_ms`.
 pub(super) fn begin(state: &mut State, name: &WorkloadName, due_ms: u64) -> Result<Reply, Refusal> {
     let old = due(state, name, due_ms)?;
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });
-    note(state, name, "RunBegun", format!("revision: {revision}"));
+    note(state, name, "RunStarted", format!("revision: {revision}"));
     Ok(Reply::Done)
 }
 
-/// A run that is due is left out.
+/// Skips the cron run scheduled for `due_ms`.
 pub(super) fn skip(state: &mut State, name: &WorkloadName, due_ms: u64, why: &str) -> Result<Reply, Refusal> {
     let old = due(state, name, due_ms)?;
     state.put_workload(Workload { scheduled_ms: due_ms, ..old });
-    state.event(Level::Warning, format!("workload/{name}"), "RunLeftOut", why.to_owned());
+    state.event(Level::Warning, format!("workload/{name}"), "RunSkipped", why.to_owned());
     Ok(Reply::Done)
 }
 
-/// A workload whose schedule hasn't been seen to until then.
+/// Returns the cron workload if its run at `due_ms` hasn't been started or skipped yet.
 fn due(state: &State, name: &WorkloadName, due_ms: u64) -> Result<Workload, Refusal> {
     let workload = existing(state, name)?;
     let is_due = workload.spec.cron.is_some() && !workload.deleting && workload.scheduled_ms < due_ms;
     if is_due { Ok(workload) } else { Err(overtaken(format!("a run of {name} is due"))) }
 }
 
-/// A run has ended: all of its tasks have succeeded, or one has failed for good.
+/// Finishes a run, because all its tasks succeeded or one failed permanently.
 pub(super) fn end(
     state: &mut State,
     name: &WorkloadName,
@@ -68,7 +68,7 @@ pub(super) fn end(
 ) -> Result<Reply, Refusal> {
     let mut workload = existing(state, name)?;
     if workload.revision != revision || !workload.is_at_work() || workload.deleting {
-        return Err(overtaken(format!("run {revision} of {name} goes on")));
+        return Err(overtaken(format!("run {revision} of {name} is active")));
     }
     let now_ms = state.clock_ms();
     if let Some(run) = workload.runs.get_mut(&revision) {

@@ -1,4 +1,4 @@
-//! The rules that the cluster goes by, and who answers when there is no leader.
+//! Changes the cluster version, and the witness nodes that agents query when there is no leader.
 
 use super::overtaken;
 use crate::council::Councils;
@@ -9,10 +9,11 @@ use crate::state::State;
 use dray_model::ids::NodeName;
 use std::collections::BTreeSet;
 
-/// Raises the level by one. The leader has made sure that everybody knows it.
+/// Raises the cluster version by one. The leader has already checked that all members support the new
+/// version.
 pub(super) fn raise(state: &mut State, to: Level) -> Result<Reply, Refusal> {
     if to != state.level().next() {
-        return Err(overtaken(format!("level {to} is the next")));
+        return Err(overtaken(format!("the next cluster version is {to}")));
     }
     state.set_level(to);
     Ok(Reply::Done)
@@ -21,7 +22,7 @@ pub(super) fn raise(state: &mut State, to: Level) -> Result<Reply, Refusal> {
 pub(super) fn choose_council(state: &mut State, members: &BTreeSet<NodeName>) -> Result<Reply, Refusal> {
     let known = members.iter().all(|name| state.node(name).is_some());
     if members.is_empty() || !known || state.councils().is_full() {
-        return Err(overtaken("this council can be chosen".into()));
+        return Err(overtaken("the proposed witness set is valid".into()));
     }
     let (entry, members) = (state.applied(), members.clone());
     state.edit_councils(|councils| councils.choose(entry, members));
@@ -30,13 +31,14 @@ pub(super) fn choose_council(state: &mut State, members: &BTreeSet<NodeName>) ->
 
 pub(super) fn settle_council(state: &mut State, since: u64) -> Result<Reply, Refusal> {
     if since > state.councils().since() {
-        return Err(overtaken(format!("entry {since} chose a council")));
+        return Err(overtaken(format!("log entry {since} chose a witness set")));
     }
     state.edit_councils(|councils| councils.forget_before(since));
     Ok(Reply::Done)
 }
 
-/// The first node there is answers for itself: nobody can have been told of another council.
+/// Makes the cluster's first node its only witness. This is safe because no node can know of another witness
+/// set.
 pub(super) fn seat_first(state: &mut State, node: &NodeName) {
     if state.councils().present().next().is_none() {
         let (entry, members) = (state.applied(), BTreeSet::from([node.clone()]));

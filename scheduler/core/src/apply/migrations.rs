@@ -1,4 +1,4 @@
-//! Asking for migrations, giving them their turn, and calling them off.
+//! Requests, starts, forces and aborts migrations.
 
 use super::abort::abort_undecided;
 use super::overtaken;
@@ -16,8 +16,8 @@ use dray_model::validate::Violation;
 use dray_model::{Migration, MigrationPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Sets room aside on the targets and fences the tasks. The planner gives the
-/// migrations their turn.
+/// Reserves capacity on the target nodes and fences the tasks. The migrations stay queued until the planner
+/// starts them.
 pub(super) fn create(
     state: &mut State,
     tasks: &BTreeSet<TaskId>,
@@ -26,7 +26,7 @@ pub(super) fn create(
     reason: &str,
 ) -> Result<Reply, Refusal> {
     if tasks.is_empty() {
-        let violation = Violation { field: "tasks".into(), problem: "names none".into() };
+        let violation = Violation { field: "tasks".into(), problem: "must not be empty".into() };
         return Err(Refusal::Invalid { violations: vec![violation] });
     }
     let mut group = None;
@@ -34,7 +34,7 @@ pub(super) fn create(
     for (task, way) in check_moves(Room::new(state), tasks, overrides, aim)? {
         let id = state.next_migration();
         if tasks.len() > 1 {
-            // Named after its first member, so that no name comes twice.
+            // The group takes its first member's id, which makes it unique.
             group.get_or_insert(GroupId(id.0));
         }
         request(state, (id, group), &task, way, reason)?;
@@ -43,7 +43,7 @@ pub(super) fn create(
     Ok(Reply::Migrations { ids })
 }
 
-/// Requests the migrations of a balancing plan. What can't migrate any more stays.
+/// Requests the migrations of a balancing plan, skipping those that are no longer possible.
 pub(super) fn rebalance(
     state: &mut State,
     plan: &[PlannedMigration],
@@ -105,7 +105,7 @@ fn request(
     Ok(())
 }
 
-/// Gives a move its turn: from now on its time counts.
+/// Starts a queued migration or migration group. Its timeout runs from now.
 pub(super) fn reserve(
     state: &mut State,
     id: MigrationId,
@@ -118,7 +118,7 @@ pub(super) fn reserve(
         Site::Link(..) => link_limit.unwrap_or(u32::MAX),
     };
     if !has_turn(state, &members, limit) {
-        return Err(Refusal::Overtaken { what: format!("it is the turn of {id}") });
+        return Err(Refusal::Overtaken { what: format!("migration {id} is next in the queue") });
     }
     let now_ms = state.clock_ms();
     for mut migration in members {
@@ -130,8 +130,8 @@ pub(super) fn reserve(
     Ok(Reply::Done)
 }
 
-/// Has the sources freeze the tasks although much is left to send. Until the
-/// end of all that, the time for what is done frozen counts.
+/// Makes the source nodes freeze the tasks although pre-copy hasn't converged. The freeze timeout replaces
+/// the current deadline.
 pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal> {
     let members = moves::of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     if !may_be_forced(state, &members) {
@@ -141,7 +141,7 @@ pub(super) fn force(state: &mut State, id: MigrationId) -> Result<Reply, Refusal
     for mut migration in members {
         migration.forced = true;
         migration.deadline_ms = Some(now_ms.saturating_add(migration.terms.frozen_ms(true)));
-        let message = format!("{} is frozen although it has not converged", migration.task);
+        let message = format!("freezing {} although pre-copy has not converged", migration.task);
         state.event(Level::Warning, format!("migration/{}", migration.id), "Forced", message);
         state.put_migration(migration);
     }

@@ -1,4 +1,4 @@
-//! Addresses of services, and the ports of nodes that lead to tasks.
+//! Allocates service IPs, and validates published ports and network policy names.
 
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -7,7 +7,7 @@ use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::spec::{NetworkPolicy, Protocol, WorkloadSpec};
 use dray_model::validate::Violation;
 
-/// An address for a new workload, if it is one that others talk to.
+/// Allocates a service IP for a new workload. Jobs and cron jobs get none.
 pub(super) fn service_address(
     state: &mut State,
     name: &WorkloadName,
@@ -16,12 +16,12 @@ pub(super) fn service_address(
     if spec.kind.ends() { None } else { state.allocate_service_address(name) }
 }
 
-/// Refuses a new workload that `allowFrom` couldn't name.
+/// Refuses the workload name that is reserved in `allowFrom`.
 pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
     if name.as_str() != NetworkPolicy::NODES {
         return Ok(());
     }
-    let problem = format!("{name} means the cluster's nodes in `allowFrom`; choose another name");
+    let problem = format!("{name} is reserved for the cluster's nodes in `allowFrom`; choose another name");
     Err(Refusal::Invalid { violations: vec![Violation { field: "metadata.name".into(), problem }] })
 }
 
@@ -34,15 +34,15 @@ pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpe
         };
         let problem = match state.workloads().values().find(has) {
             Some(other) if other.deleting => Some(format!(
-                "workload {} has {port} until its last task has ended; try again soon",
+                "port {port} is in use until the last task of deleted workload {} has stopped",
                 other.name
             )),
-            Some(other) => Some(format!("workload {} has published {port} already", other.name)),
+            Some(other) => Some(format!("port {port} is already published by workload {}", other.name)),
             None => None,
         };
         if let Some(problem) = problem {
             let field = format!("{field}.publish");
-            violations.push(Violation { field, problem: format!("{problem}; choose another one") });
+            violations.push(Violation { field, problem: format!("{problem}; choose another port") });
         }
     }
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
@@ -53,22 +53,22 @@ fn published(spec: &WorkloadSpec) -> impl Iterator<Item = (String, (Protocol, u1
     spec.template.port_fields().filter_map(|(field, port)| Some((field, (port.protocol, port.publish?))))
 }
 
-/// Says so if a new workload takes the name of another one's task.
+/// Returns a warning if a new workload's DNS name shadows a task of another workload.
 pub(super) fn shadow(state: &State, name: &WorkloadName) -> Option<String> {
     let task: TaskId = name.as_str().parse().ok()?;
     state.task(&task)?;
     Some(format!(
-        "others reach this workload by the name {name} from now on, and no longer the task of {}",
+        "the DNS name {name} now resolves to this workload instead of the task of workload {}",
         task.workload
     ))
 }
 
-/// Names the workloads that may connect, but don't exist.
+/// Returns a warning if `allowFrom` lists workloads that don't exist.
 pub(super) fn strangers(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Option<String> {
     let allowed = spec.allow_from.iter().flatten();
     let unknown = allowed.filter(|allowed| {
         *allowed != name && allowed.as_str() != NetworkPolicy::NODES && state.workload(allowed).is_none()
     });
     let unknown: Vec<&str> = unknown.map(WorkloadName::as_str).collect();
-    (!unknown.is_empty()).then(|| format!("allowFrom: there is no workload {} yet", unknown.join(", ")))
+    (!unknown.is_empty()).then(|| format!("allowFrom: workload {} does not exist yet", unknown.join(", ")))
 }

@@ -1,4 +1,4 @@
-//! Nodes come, go, and are closed for new tasks.
+//! Node lifecycle: registration, loss, labels, taints, cordoning and draining.
 
 use super::abort::abort_where;
 use super::checkpoints::{fail_where, restore_on};
@@ -16,8 +16,8 @@ use dray_model::validate::Violation;
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 use std::collections::BTreeSet;
 
-/// An agent began a session. What the node owned, it still owns: a node that
-/// was lost in between finds its tasks as they are, or given to others.
+/// Registers an agent's new session. The node keeps the tasks it owns; if it was lost in between, some may
+/// have been reassigned.
 pub(super) fn register(state: &mut State, name: &NodeName, about: &About) -> Result<Reply, Refusal> {
     check_addresses(state, name, about)?;
     match state.node(name).cloned() {
@@ -29,8 +29,8 @@ pub(super) fn register(state: &mut State, name: &NodeName, about: &About) -> Res
     Ok(Reply::Session { session })
 }
 
-/// Refuses a new address that a ready node has. A lost node's address is free, so that machines can swap theirs. A node may always
-/// keep the addresses that it has, so that nobody can lock it out.
+/// Refuses a new address that belongs to a ready node. A lost node's address may be reused, so machines can
+/// swap addresses. A node may always keep its own addresses, so no other node can lock it out.
 fn check_addresses(state: &State, name: &NodeName, new: &About) -> Result<(), Refusal> {
     let shared = |node: &Node| {
         [node.about.underlay_ip == new.underlay_ip, node.about.peer_address == new.peer_address]
@@ -43,7 +43,7 @@ fn check_addresses(state: &State, name: &NodeName, new: &About) -> Result<(), Re
     let Some(owner) = others.find(|node| shared(node).contains(&true)) else { return Ok(()) };
     let About { underlay_ip, peer_address, .. } = &owner.about;
     let problem =
-        format!("{} has {underlay_ip} and {peer_address}; give {name} addresses of its own", owner.name);
+        format!("{} already uses {underlay_ip} and {peer_address}; configure unique addresses for {name}", owner.name);
     Err(Refusal::Invalid { violations: vec![Violation { field: "address".into(), problem }] })
 }
 
@@ -51,7 +51,7 @@ fn welcome_back(state: &mut State, old: Node, about: &About) {
     let name = old.name.clone();
     let booted = old.about.boot_id != about.boot_id;
     if booted {
-        abort_of_node(state, &name, "was started anew");
+        abort_of_node(state, &name, "was rebooted");
     }
     let came_back = old.liveness == Liveness::Lost;
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
@@ -61,7 +61,7 @@ fn welcome_back(state: &mut State, old: Node, about: &About) {
         state.put_node(node);
     }
     if came_back {
-        note(state, Severity::Info, &name, "Ready", "is back".into());
+        note(state, Severity::Info, &name, "Ready", "node is ready again".into());
     }
     set_silent(state, &name, false);
     if booted {
@@ -92,12 +92,12 @@ fn join(state: &mut State, name: &NodeName, about: &About) -> Result<(), Refusal
     });
     end_tasks_of_predecessor(state, name);
     seat_first(state, name);
-    note(state, Severity::Info, name, "Registered", format!("with address {overlay_ip}"));
+    note(state, Severity::Info, name, "Registered", format!("node registered with overlay IP {overlay_ip}"));
     Ok(())
 }
 
-/// A deleted node's tasks may still name it, if no other node has taken them yet. Their volumes were given up with that node, so a
-/// new node of the same name must not resume them. They are placed again, which gives them volumes.
+/// Marks as stopped the tasks with volumes that still refer to a deleted node of the same name. Their volumes
+/// were abandoned with that node, so the new node must not resume them. Rescheduling gives them new volumes.
 fn end_tasks_of_predecessor(state: &mut State, name: &NodeName) {
     let has_volumes =
         |task: &&Task| state.template(&task.id.workload, task.revision).is_some_and(|t| t.has_volumes());
@@ -107,20 +107,19 @@ fn end_tasks_of_predecessor(state: &mut State, name: &NodeName) {
     }
 }
 
-/// Whether a session is the node's present one and not lost.
+/// Checks that `session` is the node's current session and that the node isn't lost.
 pub(super) fn check_session(state: &State, name: &NodeName, session: u64) -> Result<(), Refusal> {
     let node = existing(state, name)?;
     let current = state.session(name) == Some(session) && node.liveness == Liveness::Ready;
     if current { Ok(()) } else { Err(Refusal::SessionOver { node: name.clone(), session }) }
 }
 
-/// Ends the migrations and checkpoints that can't go on without a node.
+/// Aborts the migrations and fails the checkpoints that can't continue without a node.
 ///
-/// A *target* that is gone can't ask for the commit any more: abort. A
-/// *source* that is gone may have sent everything before: once the target was
-/// prepared, the target decides, by asking for the commit or by saying that it
-/// can't; a deadline bounds the wait, as long as for a task that is known to be
-/// frozen. Before that nothing can have been sent: abort.
+/// If the *target* is gone, it can't request the commit, so the migration is aborted. If the *source* is gone
+/// before the target was prepared, nothing was sent, so the migration is aborted too. After that the source
+/// may already have sent everything, so the target decides by requesting the commit or reporting a failure.
+/// The freeze timeout bounds that wait.
 fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
     fail_where(state, &format!("{name} {failure}"), |checkpoint| checkpoint.node == *name);
     abort_where(state, &format!("{name} {failure}"), |m| {
@@ -135,9 +134,8 @@ fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
     }
 }
 
-/// The leader's verdict on a silent session, and what follows from it. The
-/// session's number makes it a compare-and-set: a verdict that crossed a new
-/// registration on its way through the log is void.
+/// Marks a node as lost after its session went silent. The session number makes this a compare-and-set: the
+/// command is refused if the node has registered again since it was proposed.
 pub(super) fn lose(state: &mut State, name: &NodeName, session: u64) -> Result<Reply, Refusal> {
     check_session(state, name, session)?;
     let now_ms = state.clock_ms();
@@ -146,13 +144,13 @@ pub(super) fn lose(state: &mut State, name: &NodeName, session: u64) -> Result<R
         node.silent = false;
         node.since_ms = now_ms;
     });
-    note(state, Severity::Warning, name, "Lost", "no longer heard from".into());
+    note(state, Severity::Warning, name, "Lost", "node stopped sending heartbeats".into());
     abort_of_node(state, name, "is lost");
     mark_unknown(state, name);
     Ok(Reply::Done)
 }
 
-/// Nobody knows what becomes of the tasks of a lost node, except for those that had stopped.
+/// Sets the phase of a lost node's tasks to `Unknown`, except for tasks that had already stopped.
 fn mark_unknown(state: &mut State, name: &NodeName) {
     let now_ms = state.clock_ms();
     let live = state.tasks_on(name).filter(|task| !has_stopped(task));
@@ -194,8 +192,8 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
     if state.node(name).is_some_and(|node| node.silent != silent) {
         state.edit_node(name, |node| node.silent = silent);
         match silent {
-            true => note(state, Severity::Warning, name, "Silent", "its lease is about to end".into()),
-            false => note(state, Severity::Info, name, "HeardAgain", "its heartbeats arrive".into()),
+            true => note(state, Severity::Warning, name, "Silent", "node is missing heartbeats; its lease is about to expire".into()),
+            false => note(state, Severity::Info, name, "HeartbeatResumed", "node is sending heartbeats again".into()),
         }
     }
 }
@@ -210,7 +208,7 @@ pub(super) fn label(state: &mut State, name: &NodeName, changes: &LabelChanges) 
         Some(value) => format!("{key}={value}"),
         None => format!("{key} removed"),
     });
-    note(state, Severity::Info, name, "Labelled", words.collect::<Vec<_>>().join(", "));
+    note(state, Severity::Info, name, "Labeled", words.collect::<Vec<_>>().join(", "));
     Ok(Reply::Done)
 }
 
@@ -237,7 +235,7 @@ pub(super) fn taint(
     Ok(Reply::Done)
 }
 
-/// What users have said of a label counts instead of what the agent says.
+/// Applies the users' label overrides on top of the labels that the agent reports.
 fn relabel(node: &mut Node) {
     for (key, value) in &node.relabelled {
         match value {
@@ -251,7 +249,7 @@ pub(super) fn cordon(state: &mut State, name: &NodeName) -> Result<Reply, Refusa
     let node = existing(state, name)?;
     if !node.cordoned {
         state.edit_node(name, |node| node.cordoned = true);
-        note(state, Severity::Info, name, "Cordoned", "takes no new tasks".into());
+        note(state, Severity::Info, name, "Cordoned", "node is unschedulable".into());
     }
     Ok(Reply::Done)
 }
@@ -266,12 +264,13 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> Result<Reply, Refu
             node.deleting = false;
         });
         daemons::seat_all(state);
-        note(state, Severity::Info, name, "Uncordoned", "takes tasks again".into());
+        note(state, Severity::Info, name, "Uncordoned", "node is schedulable again".into());
     }
     Ok(Reply::Done)
 }
 
-/// Marks the node; the planner moves its tasks. [`crate::place::plan_drain`] tells how that will go.
+/// Marks a node as draining, which makes the planner migrate its tasks. [`crate::place::plan_drain`] previews
+/// the result.
 pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal> {
     let node = existing(state, name)?;
     if !node.draining {
@@ -281,7 +280,7 @@ pub(super) fn drain(state: &mut State, name: &NodeName) -> Result<Reply, Refusal
             node.draining = true;
             node.draining_since_ms = now_ms;
         });
-        note(state, Severity::Info, name, "Draining", "its tasks are being moved away".into());
+        note(state, Severity::Info, name, "Draining", "migrating tasks off the node".into());
         let idle = VolumeGroup::on_node(state, name).filter(|group| group.is_idle() && group.has_replicas());
         for volume in idle.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
             state.put_volume(require_fresh_snapshot(state, volume));
@@ -298,16 +297,16 @@ pub(super) fn note_disk_pressure(state: &mut State, name: &NodeName, is_short: b
     state.edit_node(name, |node| node.disk_pressure = is_short);
     if is_short {
         let message = format!(
-            "its disk is nearly full, so it gets no new tasks, and writes to thin volumes may soon fail; free some space, \
-             or run `clusterctl drain {name}`"
+            "disk is nearly full: no new tasks are scheduled on the node, and writes to thin volumes may soon fail; \
+             free some space or run `clusterctl drain {name}`"
         );
         note(state, Severity::Warning, name, "DiskPressure", message);
     } else {
-        note(state, Severity::Info, name, "NoDiskPressure", "its disk has free space again".into());
+        note(state, Severity::Info, name, "NoDiskPressure", "disk has enough free space again".into());
     }
 }
 
-/// Says that a drain has emptied its node, or why tasks can't leave.
+/// Records the result of a drain: either the node is empty, or the `blocked` tasks can't leave it.
 pub(super) fn settle_drain(
     state: &mut State,
     name: &NodeName,
@@ -322,15 +321,15 @@ pub(super) fn settle_drain(
         state.event(
             Severity::Warning,
             format!("task/{task}"),
-            "CannotLeave",
-            format!("stays on {name}: {reason}"),
+            "DrainBlocked",
+            format!("task can't be moved off {name}: {reason}"),
         );
     }
     let left: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
     match left.is_empty() {
-        true => note(state, Severity::Info, name, "Drained", "no task is left to move".into()),
+        true => note(state, Severity::Info, name, "Drained", "no tasks left to migrate".into()),
         false => {
-            note(state, Severity::Warning, name, "NotDrained", format!("{} can't leave", left.join(", ")))
+            note(state, Severity::Warning, name, "NotDrained", format!("drain is blocked by {}", left.join(", ")))
         }
     }
     state.edit_node(name, |node| {

@@ -1,7 +1,8 @@
-//! A user pauses a task, or lets it run again.
+//! Pauses and unpauses tasks.
 //!
-//! A pause never overlaps with a move or a checkpoint, which freeze and thaw the task themselves: whichever comes second is
-//! refused. A pause ends by itself with the run of the container ([`Task::keeps_pause_of`]).
+//! A pause never overlaps with a migration or a checkpoint, which freeze and thaw the task themselves:
+//! whichever comes second is refused. A pause ends automatically when the task stops or restarts
+//! ([`Task::keeps_pause_of`]).
 
 use crate::outcome::Reply;
 use crate::place::checkpointing::check_task;
@@ -21,7 +22,7 @@ pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> Result<Reply,
     }
     state.edit_task(id, |task| task.paused = paused);
     let reason = if paused { "Paused" } else { "Unpaused" };
-    state.event(Level::Info, format!("task/{id}"), reason, "a user has asked for it".to_owned());
+    state.event(Level::Info, format!("task/{id}"), reason, "requested by a user".to_owned());
     Ok(Reply::Done)
 }
 

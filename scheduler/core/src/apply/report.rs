@@ -1,5 +1,5 @@
-//! What agents say. A report counts only if it comes from the task's owner
-//! and is about the task's epoch; everything else is late and is ignored.
+//! Applies status reports from agents. A task report is accepted only from the task's owner and for the
+//! task's current epoch; all others are stale and ignored.
 
 use super::abort::abort_undecided;
 use super::checkpoints::news;
@@ -39,14 +39,14 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     if *old == new {
         return;
     }
-    // Not what a user has asked for since: that is for the next epoch.
+    // A restore that a user requested since the task started applies to the next epoch, so keep it pending.
     let restored = new.phase == TaskPhase::Running && task.desired == Desired::Run;
     let restored = task.restore.clone().filter(|_| restored);
     let exited_last = new.containers.iter().filter_map(|one| Some((&one.name, one.last_exit?)));
     let exited_last = exited_last.max_by_key(|(_, exit)| exit.at_ms);
     if let Some((name, exit)) = exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
     {
-        let message = format!("container {name} restarts on {node}; it exited with code {}", exit.code);
+        let message = format!("restarting container {name} on {node}: it exited with code {}", exit.code);
         state.event(Level::Warning, format!("task/{}", report.task), "ContainerRestarted", message);
     } else if old.phase != new.phase || old.restarts != new.restarts {
         tell(state, node, report);
@@ -66,7 +66,7 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     }
 }
 
-/// What a node sees of its task.
+/// Converts a node's report into the task's status.
 fn observed(task: &Task, report: &TaskReport) -> Observed {
     let old = &task.observed;
     Observed {
@@ -84,21 +84,22 @@ fn observed(task: &Task, report: &TaskReport) -> Observed {
     }
 }
 
-/// Whether this is what the node has said before.
+/// Whether a task report only repeats what the state already records.
 pub(super) fn is_known(state: &State, node: &NodeName, report: &TaskReport) -> bool {
     let task = state.task(&report.task).filter(|task| counts(task, node, report));
     task.is_some_and(|task| task.observed == observed(task, report))
 }
 
-/// Whether a report is about the present and possible.
+/// Whether a report comes from the task's current owner and epoch, and has a valid phase.
 fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let current = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
     let possible = match report.phase {
-        // Nobody may run the task from here on: only true if it was asked for.
+        // `Stopped` releases ownership, so accept it only if a stop was requested.
         TaskPhase::Stopped => task.desired == Desired::Stop,
-        // A stop that is already in the log wins: the task will be placed again, so it mustn't count as completed.
+        // A stop that is already in the log wins: the task will be rescheduled, so it must not count as
+        // completed.
         TaskPhase::Exited => task.desired == Desired::Run,
-        // The scheduler's words, not an agent's.
+        // Only the scheduler sets these phases.
         TaskPhase::Pending | TaskPhase::Unknown => false,
         TaskPhase::Preparing
         | TaskPhase::Running
@@ -106,7 +107,7 @@ fn counts(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
         | TaskPhase::Stopping
         | TaskPhase::Failed => true,
     };
-    // A task that has exited can only be removed: its capacity may be another's by now.
+    // An exited task can only be removed, because its capacity may have been reassigned.
     let is_removed = (task.observed.phase, report.phase) == (TaskPhase::Exited, TaskPhase::Stopped);
     current && possible && (!has_stopped(task) || is_removed)
 }
@@ -122,9 +123,9 @@ fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {
         | TaskPhase::Stopped
         | TaskPhase::Unknown => Level::Info,
     };
-    // While a task is prepared again, its message still says how it has ended.
+    // While a task is being restarted, its message still describes the previous exit.
     let message = if report.phase == TaskPhase::Preparing && report.restarts > 0 {
-        format!("restart on {node}")
+        format!("restarting on {node}")
     } else if report.message.is_empty() {
         format!("on {node}")
     } else {
@@ -133,7 +134,7 @@ fn tell(state: &mut State, node: &NodeName, report: &TaskReport) {
     state.event(level, format!("task/{}", report.task), &format!("{:?}", report.phase), message);
 }
 
-/// Says that a task that runs can serve from now on, or can't any more.
+/// Emits an event when a running task becomes ready or unready.
 fn tell_health(state: &mut State, node: &NodeName, report: &TaskReport) {
     let (level, reason, message) = match report.unready {
         true => (Level::Warning, "NotReady", report.message.clone()),
@@ -167,7 +168,7 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
             abort_undecided(state, migration.id, &located(&migration, node, failure));
         }
-        // A target that has cleaned up after an abort: nothing depends on it.
+        // Includes a target that cleaned up after an abort, which nothing waits for.
         (Side::Target, Milestone::Cleaned)
         | (Side::Target, Milestone::PreCopy | Milestone::Converged | Milestone::Frozen)
         | (
@@ -177,26 +178,26 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     }
 }
 
-/// A failure that begins with the node where it happened. An agent that passes on the other side's failure has named that node.
+/// Prefixes a failure with the node where it happened. An agent that forwards its peer's failure has already
+/// added that prefix.
 fn located(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
     let mut sides = [&migration.source, &migration.target].into_iter();
     let named = sides.find_map(|node| Some((node, failure.strip_prefix(&format!("{node}: "))?)));
     let (node, failure) = named.unwrap_or((reporter, failure));
     match failure.trim() {
-        "" => format!("{node}: its agent gave no reason; see that agent's log"),
+        "" => format!("{node}: the agent reported no reason; check its log"),
         failure => format!("{node}: {failure}"),
     }
 }
 
-/// Enters a phase. That is no event: the record has the time of each phase.
+/// Advances a migration's phase. No event is emitted, because the migration records the time of each phase.
 fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
     if migration.advance(to, state.clock_ms()) {
         state.put_migration(migration);
     }
 }
 
-/// From now on every millisecond counts, for all of a group: there is another
-/// deadline.
+/// Marks a migration `Frozen`, and resets the deadline of its whole group to the freeze timeout.
 fn froze(state: &mut State, migration: Migration) {
     let id = migration.id;
     advance(state, migration, MigrationPhase::Frozen);
@@ -209,7 +210,7 @@ fn froze(state: &mut State, migration: Migration) {
     }
 }
 
-/// The target's word asks for the commit. Of a group the last one's does.
+/// Marks a migration `Restored` and commits it. A group commits when its last member is restored.
 fn restored(state: &mut State, mut migration: Migration) {
     let id = migration.id;
     if !migration.advance(MigrationPhase::Restored, state.clock_ms()) {
@@ -227,8 +228,8 @@ fn may_commit(state: &State, migration: &Migration) -> bool {
     migration.phase == MigrationPhase::Restored && state.task(&migration.task).is_some_and(fenced)
 }
 
-/// Gives the task to the target. From this entry on the source may never thaw
-/// its instance.
+/// Transfers ownership of the task to the target. From this entry on, the source must never thaw its
+/// instance.
 fn commit(state: &mut State, mut migration: Migration) {
     let Some(task) = state.task(&migration.task).cloned() else { return };
     if !migration.advance(MigrationPhase::Committed, state.clock_ms()) {
@@ -242,33 +243,32 @@ fn commit(state: &mut State, mut migration: Migration) {
     state.grants_mut().give(&task.id, epoch, policy);
     let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
     state.event(Level::Info, format!("task/{}", task.id), "Moved", message);
-    // The record first: it frees the reservation that the task then takes.
+    // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
     let observed = running(&task, state.clock_ms());
     state.put_task(Task { node: Some(target), epoch, observed, restore: None, ..task });
 }
 
-/// A moved task runs as before: it keeps its restarts and last exit, and is as ready as it was.
+/// The status of a task after migration: running, with its restart count, last exit and readiness preserved.
 fn running(task: &Task, now_ms: u64) -> Observed {
     let since_ms = if task.observed.phase == TaskPhase::Running { task.observed.since_ms } else { now_ms };
     let message = if task.observed.unready { task.observed.message.clone() } else { String::new() };
     Observed { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
 }
 
-/// The task runs at the target.
+/// Records that the task has resumed on the target.
 fn resume(state: &mut State, migration: &Migration) {
     leave_target(state, migration, MigrationPhase::Resumed);
 }
 
-/// All of the task's memory is at the target, or nobody needs it any more.
+/// Records the end of post-copy: the target has all of the task's memory, or no longer needs it.
 fn fill(state: &mut State, migration: &Migration) {
     if migration.lends() {
         leave_target(state, migration, MigrationPhase::Filled);
     }
 }
 
-/// The target has done what it had to: what is left is the source's, which may
-/// have been done before.
+/// Records the target's last step, and finishes the migration if the source has already cleaned up.
 fn leave_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
     advance(state, migration.clone(), to);
     set_free(state, migration);
@@ -277,7 +277,7 @@ fn leave_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
     }
 }
 
-/// A migration that is over on its target no longer concerns its task.
+/// Unlinks a migration from its task once the task has resumed on the target.
 fn set_free(state: &mut State, migration: &Migration) {
     let concerned = state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
     let over = state.migration(migration.id).is_some_and(|m| m.phase >= MigrationPhase::Resumed);
@@ -289,9 +289,9 @@ fn set_free(state: &mut State, migration: &Migration) {
     }
 }
 
-/// Nothing is left at the source. If the target isn't done, its figures are
-/// still to come and the migration ends with it; but a target that lost the
-/// task again in the meantime has nothing more to say.
+/// Records that the source has cleaned up. If the target isn't done yet, the migration finishes with the
+/// target's report, which carries its statistics. If the target has lost the task in the meantime, no report
+/// will come and the migration finishes now.
 fn clean(state: &mut State, migration: Migration) {
     let epoch = migration.epoch.next();
     let is_owner = state.task(&migration.task).is_some_and(|task| task.epoch == epoch);
@@ -312,7 +312,8 @@ fn clean(state: &mut State, migration: Migration) {
     }
 }
 
-/// Nothing more will come from a node: what it had to remove as a source is gone, and what it had to do as a target is void.
+/// Completes a deleted node's part, as source or target, in all committed migrations. The node will send no
+/// more reports.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     let open = state.migrations().values().filter(|m| !m.phase.is_final() && !m.is_undecided());
     for migration in open.cloned().collect::<Vec<_>>() {
@@ -325,16 +326,15 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     }
 }
 
-/// The last step of a migration that was committed.
+/// Moves a committed migration to its final phase, `Cleaned`.
 fn end(state: &mut State, id: MigrationId) {
     if let Some(migration) = state.migration(id).cloned() {
         advance(state, migration, MigrationPhase::Cleaned);
     }
 }
 
-/// A task gets another owner: what a migration's target still had to do is
-/// void. A source that isn't done has waited for the target's word, which
-/// won't come; it goes on cleaning up.
+/// Cancels the remaining target-side work of a task's committed migrations when the task gets a new owner. A
+/// source that was waiting for the target's report then continues to clean up.
 pub(super) fn void_targets(state: &mut State, task: &TaskId) {
     end_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
     let waits = |m: &&Migration| m.phase == MigrationPhase::Committed || m.lends();
@@ -344,8 +344,8 @@ pub(super) fn void_targets(state: &mut State, task: &TaskId) {
     }
 }
 
-/// A task goes: nobody is told of its migrations any more, and whoever has
-/// something left of it removes that because nothing lists it.
+/// Finishes the committed migrations of a task that is being removed. Nodes delete any leftovers because
+/// their assignments no longer list them.
 pub(super) fn end_all(state: &mut State, task: &TaskId) {
     end_where(state, |_, migration| migration.task == *task && !migration.is_undecided());
 }

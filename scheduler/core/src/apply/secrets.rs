@@ -1,4 +1,4 @@
-//! Stores and deletes secrets, and lets workloads follow when a value changes. The values are encrypted already.
+//! Stores and deletes secrets, and propagates changed values to workloads. Values are already encrypted.
 
 use super::updates::put_revision;
 use super::workloads::{note, updated};
@@ -13,10 +13,10 @@ use dray_model::validate::{SECRET_BYTES_MAX, Violation};
 use dray_model::{Workload, WorkloadName};
 use std::collections::BTreeSet;
 
-/// Most bytes of one secret as it is stored: base64, and room for keys, nonces and tags.
+/// Maximum stored size of a secret, allowing for base64 encoding, keys, nonces and tags.
 const STORED_BYTES_MAX: usize = SECRET_BYTES_MAX * 3 / 2;
 
-/// A secret's values before and after an entry of the log.
+/// A secret's values before and after a log entry.
 struct Difference<'a> {
     id: &'a SecretId,
     old: &'a Values,
@@ -24,7 +24,8 @@ struct Difference<'a> {
 }
 
 impl Difference<'_> {
-    /// A template in which the sources with this `onChange` mean the values that have changed.
+    /// Returns the template with its references to this secret pinned to the new values, if their `onChange`
+    /// is `which`.
     fn repinned(&self, template: &Template, which: OnChange) -> Template {
         template.with_pins(|source, on_change| {
             let (old, new) = (source.fingerprint(self.old), source.fingerprint(self.new));
@@ -76,12 +77,12 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> Result<Reply, Refusal>
         return Err(Refusal::SecretInUse { id: id.clone(), users: users.join(", ") });
     }
     state.remove_secret(id);
-    state.event(Level::Info, id.to_string(), "Deleted", "all values are deleted".into());
+    state.event(Level::Info, id.to_string(), "Deleted", "all values were deleted".into());
     Ok(Reply::Done)
 }
 
-/// Gives a workload that was just applied the present values, if it still has earlier ones: its revision was deferred, or rolled
-/// back. Returns the answer to the whole request.
+/// Updates a just-applied workload to the current secret values if it still pins older ones, because its
+/// revision was deferred or rolled back. Returns the reply to the whole request.
 pub(super) fn catch_up(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
     let Some(workload) = state.workload(name).filter(|workload| !workload.spec.kind.ends()).cloned() else {
         return reply;
@@ -96,7 +97,7 @@ pub(super) fn catch_up(state: &mut State, name: &WorkloadName, reply: Reply) -> 
     }
 }
 
-/// Refuses a template that names a secret or a key that doesn't exist.
+/// Refuses a template that references a secret or key that doesn't exist.
 pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Refusal> {
     let mut violations = Vec::new();
     for (c, container) in template.containers.iter().enumerate() {
@@ -119,7 +120,7 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
 }
 
-/// Warns of passwords that a spec leaves unprotected, unless the spec before did so, too.
+/// Warns about unprotected passwords in a spec, unless the previous spec had the same problem.
 pub(super) fn warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<String> {
     let said = old.map(exposures).unwrap_or_default();
     exposures(new).into_iter().filter(|warning| !said.contains(warning)).collect()
@@ -129,13 +130,13 @@ fn exposures(spec: &WorkloadSpec) -> Vec<String> {
     let variables = spec.template.containers.iter().flat_map(|container| &container.env);
     let warn = |EnvVar { name, .. }: &EnvVar| {
         format!(
-            "{name} looks like a password, and is stored in plain text; `secret: NAME/KEY` keeps it encrypted (`clusterctl secret --help`)"
+            "{name} looks like a password and is stored in plain text; use `secret: NAME/KEY` to encrypt it (see `clusterctl secret --help`)"
         )
     };
     let mut found: Vec<String> = variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
     if spec.checkpoint.is_some() && spec.template.sources().any(|source| source.id.kind == Kind::Secret) {
         found.push(
-            "checkpoints hold the secrets in the task's memory, unencrypted, and other nodes keep copies"
+            "checkpoints contain the secrets in the task's memory unencrypted, and are copied to other nodes"
                 .into(),
         );
     }
@@ -152,34 +153,34 @@ fn is_plain_password(variable: &EnvVar) -> bool {
 
 fn values_of<'s>(state: &'s State, source: &Source) -> Result<&'s Values, String> {
     let id @ SecretId { kind, name } = &source.id;
-    let unknown = || format!("there is no {kind} {name}: make it with `clusterctl {kind} create {name}`");
+    let unknown = || format!("{kind} {name} not found; create it with `clusterctl {kind} create {name}`");
     let secret = state.secret(id).ok_or_else(unknown)?;
     let values = source.pin.and_then(|_| secret.version(source)).unwrap_or(&secret.values);
     let Some(missing) = source.key.as_ref().filter(|key| !values.contains_key(*key)) else {
         return Ok(values);
     };
     let keys: Vec<&str> = values.keys().map(String::as_str).collect();
-    Err(format!("{id} has no key {missing:?}; its keys are: {}", keys.join(", ")))
+    Err(format!("{id} has no key {missing:?}; available keys: {}", keys.join(", ")))
 }
 
 fn check_text(source: &Source, values: &Values) -> Result<(), String> {
     if source.select(values).any(|(_, value)| value.needs_file) {
-        return Err("a variable holds only text of up to 127 KiB: list this value under `files`".into());
+        return Err("an environment variable must be text of at most 127 KiB; mount this value under `files` instead".into());
     }
     Ok(())
 }
 
-/// Each request is small enough, but keys that are added one by one add up.
+/// Checks a secret's total size. Each request is limited too, but keys can be added one request at a time.
 fn check_size(values: &Values) -> Result<(), Refusal> {
     if values.iter().map(|(key, value)| key.len() + value.ciphertext.len()).sum::<usize>() <= STORED_BYTES_MAX
     {
         return Ok(());
     }
-    let problem = format!("would be larger than {} KiB with the keys that it has", SECRET_BYTES_MAX >> 10);
+    let problem = format!("exceeds {} KiB together with the existing keys", SECRET_BYTES_MAX >> 10);
     Err(Refusal::Invalid { violations: vec![Violation { field: "data".into(), problem }] })
 }
 
-/// Returns what becomes of each workload.
+/// Propagates a secret change to the workloads that use it. Returns a message for each effect.
 fn follow_all(
     state: &mut State,
     difference: &Difference<'_>,
@@ -193,7 +194,7 @@ fn follow_all(
     for workload in users {
         let name = &workload.name;
         if state.repin(name, |template| difference.repinned(template, OnChange::Update)) {
-            effects.push(format!("workload/{name} gets the new files while it runs"));
+            effects.push(format!("workload/{name} receives the updated files without a restart"));
         }
         if deferred.contains(name) {
             continue;
@@ -201,7 +202,7 @@ fn follow_all(
         let ours = workload.spec.template.sources().filter(|source| source.id == *difference.id);
         for gone in ours.filter(|source| source.fingerprint(difference.new).is_none()) {
             effects
-                .push(format!("workload/{name} keeps the last value of {}, which is gone", gone.reference()));
+                .push(format!("workload/{name} keeps the last value of {}, which was removed", gone.reference()));
         }
         let present = state.template(name, workload.revision);
         let template = present.map(|present| difference.repinned(present, OnChange::Restart));
@@ -210,19 +211,20 @@ fn follow_all(
     effects
 }
 
-/// Makes a revision of a template whose pins differ from the present one's. Returns what becomes of the workload.
+/// Creates a new revision if the template's secret pins differ from the current revision's. Returns a message
+/// that describes the effect.
 fn revise(state: &mut State, old: &Workload, template: Template) -> Option<String> {
     let name = &old.name;
     if template == **state.template(name, old.revision)? {
         return None;
     }
-    // A new revision of a job would be another run.
+    // A new revision of a job would start another run.
     if old.spec.kind.ends() {
-        return Some(format!("workload/{name} gets the new values with its next run"));
+        return Some(format!("workload/{name} will use the new values in its next run"));
     }
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     state.keep_template(name, revision, template.into());
     put_revision(state, old, Workload { revision, etag, ..old.clone() }, Origin::Apply);
-    note(state, name, "Updated", format!("revision: {revision}, because a secret or a config has changed"));
-    Some(format!("workload/{name} is updated to revision {revision}"))
+    note(state, name, "Updated", format!("revision: {revision}, because a secret or config changed"));
+    Some(format!("workload/{name} updated to revision {revision}"))
 }

@@ -1,4 +1,4 @@
-//! The planner's commands about single tasks.
+//! Applies the planner's commands to create, place, stop and remove tasks.
 
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
@@ -21,21 +21,21 @@ pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> Resul
     let revision = workload.revision;
     let id = TaskId { workload: name.clone(), slot };
     if !workload.wants(slot) || state.task(&id).is_some() {
-        return Err(overtaken(format!("slot {slot} of {name} is to be filled")));
+        return Err(overtaken(format!("slot {slot} of {name} needs a task")));
     }
     let ip = address(state)?;
     put_new(state, id, revision, ip, None);
     Ok(Reply::Done)
 }
 
-/// An address for a task.
+/// Allocates an IP address for a task.
 pub(super) fn address(state: &mut State) -> Result<Ipv4Addr, Refusal> {
     let cidr = state.cidr();
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
     state.addresses_mut().allocate().ok_or_else(no_address)
 }
 
-/// A task that no node has.
+/// Stores a new, unscheduled task.
 pub(super) fn put_new(
     state: &mut State,
     id: TaskId,
@@ -62,13 +62,13 @@ pub(super) fn put_new(
     });
 }
 
-/// Gives the right to run a vacant task to a node.
+/// Assigns an unowned task to a node, with a new fencing epoch.
 pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<Reply, Refusal> {
     let task = existing(state, id)?;
     let name = &id.workload;
     let workload = state.workload(name).ok_or_else(|| Refusal::UnknownWorkload { name: name.clone() })?;
     if !state.is_waiting(&task) || task.suspended.is_some() {
-        return Err(overtaken(format!("task {id} is to be placed")));
+        return Err(overtaken(format!("task {id} is waiting for placement")));
     }
     let target = state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
     let start = start(state, &task, workload);
@@ -85,7 +85,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
     let (revision, policy) = (workload.revision, workload.spec.node_loss());
     let template = workload.spec.template.clone();
     let epoch = state.grants().next(id);
-    // A task that lost its node, and not because a user stopped it, is started again.
+    // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
     let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
     let restarts = if lost.is_some() { task.observed.restarts + 1 } else { 0 };
     let preparing =
@@ -107,46 +107,46 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> Result<R
     let from = restore.map(|name| format!(", from checkpoint {name}")).unwrap_or_default();
     note(state, Level::Info, id, "Placed", format!("on {node}, epoch {epoch}, revision {revision}{from}"));
     if let Some(lost) = lost {
-        note(state, Level::Warning, id, "StartedAnew", format!("because {lost} is lost"));
+        note(state, Level::Warning, id, "Rescheduled", format!("restarting the task because {lost} is lost"));
     }
     if let Some(why) = instead {
-        note(state, Level::Warning, id, "NotRestored", format!("starts from its image: {why}"));
+        note(state, Level::Warning, id, "NotRestored", format!("starting from the image instead of a checkpoint: {why}"));
     }
     Ok(Reply::Done)
 }
 
-/// A stop by the planner. A task that has completed since the plan was made stays: once stopped, it would be placed again.
+/// Stops a task for the planner. Refused if the task has completed since it was planned, because stopping it
+/// would get it rescheduled.
 pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     if state.is_wanted(id) && state.is_done(&existing(state, id)?) {
-        return Err(overtaken(format!("task {id} has work left")));
+        return Err(overtaken(format!("task {id} has not completed")));
     }
     stop(state, id)
 }
 
-/// Asks the owner to end a task. A migration that isn't decided is aborted
-/// by the same entry, so that source and target hear of one decision, and a
-/// checkpoint that is being taken fails.
+/// Requests that the task's node stop it. The same entry aborts an undecided migration, so that source and
+/// target see a single decision, and fails an in-progress checkpoint.
 pub(super) fn stop(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     let task = existing(state, id)?;
     if task.desired == Desired::Stop {
-        return Err(overtaken(format!("task {id} is to run")));
+        return Err(overtaken(format!("task {id} is not being stopped")));
     }
     abort_of_task(state, &task, "the task is being stopped");
     fail_of_task(state, id, "the task is being stopped");
     state.edit_task(id, |task| task.desired = Desired::Stop);
-    note(state, Level::Info, id, "Stopping", "asked its node to stop it".into());
+    note(state, Level::Info, id, "Stopping", "stop requested".into());
     Ok(Reply::Done)
 }
 
-/// Forgets a task that nobody may run and that its workload doesn't want.
+/// Removes a task that no node owns and that its workload no longer needs.
 pub(super) fn remove(state: &mut State, id: &TaskId) -> Result<Reply, Refusal> {
     let task = existing(state, id)?;
     if state.is_wanted(id) || !state.is_vacant(&task) {
-        return Err(overtaken(format!("task {id} is surplus and ended")));
+        return Err(overtaken(format!("task {id} is stopped and not needed")));
     }
     end_all(state, id);
     state.remove_task(id);
-    note(state, Level::Info, id, "Removed", format!("its address {} is free", task.ip));
+    note(state, Level::Info, id, "Removed", format!("released IP address {}", task.ip));
     Ok(Reply::Done)
 }
 

@@ -1,6 +1,7 @@
-//! Volumes that a node has and the log doesn't know: the log was restored from an old copy, or the node comes from another cluster.
+//! Records volumes that exist on a node but not in the log, because the log was restored from an old backup
+//! or the node comes from another cluster.
 //!
-//! They are recorded like volumes that their slot has left behind, such as `db-0/data.1`. No task gets one unless a user attaches it.
+//! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user attaches it.
 
 use super::nodes::existing;
 use super::volumes::{free_number, note};
@@ -14,13 +15,14 @@ use dray_model::{NodeName, Volume, VolumeDir};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Unknown volumes are recorded until a node has so many in the log. A hostile node can't fill the state beyond that.
+/// A node's unknown volumes are recorded only while it has fewer volumes than this, so that a malicious node
+/// can't fill the state.
 const VOLUMES_PER_NODE_MAX: usize = 1_000;
 
-/// The start of the last year that RFC 3339 can write, in Unix milliseconds.
+/// The start of the last year that RFC 3339 can represent, in Unix milliseconds.
 const YEAR_9999_MS: u64 = 253_370_764_800_000;
 
-/// The command that records the unknown ones among all volumes of a node, if there are any.
+/// Given all volumes stored on a node, returns the command that records the unknown ones, if there are any.
 pub fn plan_record_volumes(
     state: &State,
     node: &NodeName,
@@ -36,7 +38,7 @@ pub(super) fn record(
     volumes: &BTreeMap<VolumeDir, StoredVolume>,
 ) -> Result<Reply, Refusal> {
     existing(state, node)?;
-    // Volumes of a slot that came to the node together are one consistency group, and get one number.
+    // Volumes of a slot that arrived on the node together form one consistency group and share a number.
     let mut numbers = BTreeMap::new();
     for (dir, StoredVolume { size_bytes, modified_ms }) in unknown(state, node, volumes) {
         let Some(first) = dir.first_id() else { continue };
@@ -45,11 +47,12 @@ pub(super) fn record(
             *numbers.entry((first.task.clone(), arrival)).or_insert_with(|| free_number(state, &first.task));
         let id = Some(first.left_behind(number)).filter(|id| state.volume(id).is_none());
         let id = id.unwrap_or_else(|| first.left_behind(free_number(state, &first.task)));
-        // A volume and its replica look alike, so the user needs this to choose. A hostile node can't make it unprintable.
+        // The write time helps the user tell a volume from its replica. Clamp it so that a malicious node
+        // can't make it unprintable.
         let written = UNIX_EPOCH + Duration::from_millis(modified_ms.min(YEAR_9999_MS));
         let written = humantime::format_rfc3339_millis(written);
         let message = format!(
-            "{node} has this volume or replica, last written at {written}, which the log didn't know; check its contents before \
+            "found an unknown volume or replica on {node}, last written at {written}; check its contents before running \
              `clusterctl volume attach {id} {first}`"
         );
         note(state, Severity::Warning, &id, "Found", message);
@@ -73,7 +76,8 @@ fn unknown(
     unknown.take(capacity).map(|(dir, stored)| (dir.clone(), *stored)).collect()
 }
 
-/// Every directory that the log expects on a node: volumes, replicas, volumes that are arriving, and those to be removed.
+/// All volume directories that the state expects on a node: primaries, replicas, incoming migrations, and
+/// pending removals.
 fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
     let volumes = state.volumes();
     let own = volumes.on_node(node).map(|volume| &volume.dir);

@@ -1,4 +1,4 @@
-//! New revisions: how an update begins, ends, fails, is held up, and is undone.
+//! Rolling updates: starting, completing, failing, pausing and rolling back revisions.
 
 use super::daemons::seat_all;
 use super::overtaken;
@@ -14,7 +14,7 @@ use dray_model::update::{Failure, OnFailure, Order, Origin, REVISIONS_KEPT, Revi
 use dray_model::{Task, TaskPhase, Workload};
 use std::sync::Arc;
 
-/// Writes a workload whose template is another one than before, or whose tasks are all to be replaced.
+/// Stores a new revision of a workload, after a template change or a restart, and starts its rollout.
 pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, origin: Origin) {
     let policy = new.spec.update;
     let extra = if policy.order == Order::StartFirst { policy.parallelism } else { 0 };
@@ -34,16 +34,17 @@ pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, ori
     }
 }
 
-/// Whether a task can serve, or could before: its database may be away.
+/// Whether a task is ready or once was. A working task can become unready, for example while its database is
+/// down.
 fn has_worked(task: &Task) -> bool {
-    // The node says when a task began to run, and the scheduler notes when it was ready for the first time or stopped to be.
+    // The start time comes from the node's clock, and the readiness transition time from the scheduler's.
     const CLOCKS_DIFFER_MS: u64 = 2000;
     let Observed { phase, since_ms, turned_ms, .. } = task.observed;
     task.observed.is_ready() || (phase == TaskPhase::Running && turned_ms > since_ms + CLOCKS_DIFFER_MS)
 }
 
-/// An update that begins; `None` if nothing has worked that it could harm. If the new revision fails, the last one that has worked
-/// comes back; if that was coming back already, nothing does.
+/// The rollout for a new revision, or `None` if no task has been ready, so there is nothing to disrupt. The
+/// rollback target is the last revision that worked; a rollback has no rollback target itself.
 fn rollout(state: &State, old: &Workload, origin: Origin) -> Option<Rollout> {
     let works = |task: &Task| task.revision == old.revision && has_worked(task);
     let from = match (origin, old.rollout) {
@@ -67,7 +68,7 @@ fn of(workload: &Workload, origin: Origin) -> Revision {
     Revision { created_ms: 0, origin, image, companion_images, failure: None }
 }
 
-/// Adds a revision to what is remembered, and forgets the oldest that needn't come back.
+/// Adds a revision to the history and prunes the oldest ones, except the current rollback target.
 fn remember(workload: &mut Workload, number: u64, revision: Revision) {
     let from = workload.rollout.and_then(|rollout| rollout.from);
     workload.revisions.insert(number, revision);
@@ -77,8 +78,8 @@ fn remember(workload: &mut Workload, number: u64, revision: Revision) {
     }
 }
 
-/// A task that runs the same as the new revision is of that revision, and isn't replaced: so what comes back after a failed
-/// update is still there.
+/// Moves tasks whose template equals the new revision's to that revision instead of replacing them. A
+/// rollback thus keeps the tasks that the failed update didn't reach.
 fn relabel(state: &mut State, name: &WorkloadName, revision: u64) {
     let Some(template) = state.template(name, revision).cloned() else { return };
     let same = |of: u64| of != revision && state.template(name, of).is_some_and(|other| *other == template);
@@ -88,7 +89,7 @@ fn relabel(state: &mut State, name: &WorkloadName, revision: u64) {
     }
 }
 
-/// Whether nothing speaks against a task. One that has failed is worth a new start.
+/// Whether a task may be kept across a revision change. A failed task is replaced instead.
 fn may_go_on(task: &Task) -> bool {
     match task.observed.phase {
         TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Running | TaskPhase::Stopping => true,
@@ -100,7 +101,7 @@ fn may_go_on(task: &Task) -> bool {
     }
 }
 
-/// All tasks run the new revision.
+/// Completes a rollout once all tasks run the new revision.
 pub(super) fn settle(state: &mut State, name: &WorkloadName, revision: u64) -> Result<Reply, Refusal> {
     let workload = under_way(state, name, revision)?;
     state.put_workload(Workload { rollout: None, ..workload });
@@ -108,7 +109,7 @@ pub(super) fn settle(state: &mut State, name: &WorkloadName, revision: u64) -> R
     Ok(Reply::Done)
 }
 
-/// A task of the new revision has failed: the revision before comes back, or the update stops.
+/// Handles a failed task of the new revision: rolls back to the previous revision, or pauses the update.
 pub(super) fn fail(
     state: &mut State,
     name: &WorkloadName,
@@ -122,22 +123,22 @@ pub(super) fn fail(
     let from = workload.rollout.and_then(|rollout| rollout.from);
     let back = from.filter(|_| workload.spec.update.on_failure == OnFailure::Rollback);
     let present = state.template(name, revision);
-    // A restart doesn't change the template: then the one before would fail in the same way.
+    // A restart doesn't change the template, so the previous revision would fail in the same way.
     let template = back.and_then(|from| Some((from, state.template(name, from).cloned()?)));
     let template = template.filter(|(_, template)| Some(template) != present);
-    let what = format!("revision {revision} has failed: {}: {}", failure.task, failure.why);
+    let what = format!("revision {revision} failed: {}: {}", failure.task, failure.why);
     let Some((to, template)) = template else {
         let rollout = workload.rollout.map(|rollout| Rollout { paused: true, ..rollout });
         state.put_workload(Workload { rollout, ..workload });
         warn(state, name, "UpdateStopped", what);
         return Ok(Reply::Done);
     };
-    warn(state, name, "RolledBack", format!("{what}; revision {to} comes back"));
+    warn(state, name, "RolledBack", format!("{what}; rolling back to revision {to}"));
     go_back(state, &workload, (to, template), Origin::Rollback { to });
     Ok(Reply::Done)
 }
 
-/// A user wants an earlier revision back; the last one that hasn't failed if none is named.
+/// Rolls back to revision `to` at a user's request. Defaults to the latest earlier revision that didn't fail.
 pub(super) fn undo(
     state: &mut State,
     name: &WorkloadName,
@@ -159,11 +160,11 @@ pub(super) fn undo(
     check_possible(state, &template)?;
     go_back(state, &old, (to, template), Origin::Undo { to });
     let revision = old.revision + 1;
-    note(state, name, "Undone", format!("revision {revision} is revision {to} again"));
+    note(state, name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
     Ok(updated(old.spec, Vec::new()))
 }
 
-/// Makes a new revision that is as an earlier one: the same content of the image, too.
+/// Creates a new revision that equals an earlier one, including its image digests.
 fn go_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>), origin: Origin) {
     let revision = old.revision + 1;
     let mut template = pinned.without_pins();
@@ -179,7 +180,7 @@ fn go_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>)
     seat_all(state);
 }
 
-/// Holds an update up, or lets it go on.
+/// Pauses or resumes a rolling update.
 pub(super) fn hold(state: &mut State, name: &WorkloadName, paused: bool) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     check_not_deleting(&old)?;
@@ -199,7 +200,7 @@ pub(super) fn hold(state: &mut State, name: &WorkloadName, paused: bool) -> Resu
     Ok(updated(old.spec, Vec::new()))
 }
 
-/// A workload whose update to this revision goes on.
+/// Returns the workload if its rollout to `revision` is in progress and not paused.
 fn under_way(state: &State, name: &WorkloadName, revision: u64) -> Result<Workload, Refusal> {
     let workload = existing(state, name)?;
     let goes_on = workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);

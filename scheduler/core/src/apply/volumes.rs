@@ -1,10 +1,10 @@
-//! What becomes of volumes. They come with the first task that wants them, go wherever their task goes, and are removed only
-//! when a user says so.
+//! Volume lifecycle. A volume is created with the first task that needs it, migrates with that task, and is
+//! removed only at a user's request.
 //!
 //! ```text
-//! placed -> (volume is made) -> moved with its task -> ... -> deleted by a user
+//! placed -> (volume is created) -> migrated with its task -> ... -> deleted by a user
 //!                   |
-//!                   '-> left behind: its slot goes on elsewhere without it; it is kept under another name
+//!                   '-> detached: the slot continues without it; it is kept under another name
 //! ```
 
 use super::copies::{discard_replicas, open_for_writing};
@@ -23,8 +23,9 @@ use dray_model::volume::PROJECT_LABEL;
 use dray_model::{Migration, Task, TaskPhase, Volume, VolumeDir, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A task gets a node: its volumes are there, or are made there. If the task begins `anew` (from a checkpoint), or on another
-/// node because its own is lost, it leaves the volumes behind that it had.
+/// Prepares a task's volumes on the node where it is placed, creating missing ones. The old volumes are
+/// detached if they are on another (lost) node, or if `anew` is set because the task is restored from a
+/// checkpoint.
 pub(super) fn place(
     state: &mut State,
     task: &TaskId,
@@ -46,7 +47,8 @@ pub(super) fn place(
     }
 }
 
-/// Notes the volumes that a template wants and the slot doesn't have yet, and lets those grow that are to be larger.
+/// Records the template's volumes that the slot doesn't have yet, and expands existing ones to the requested
+/// size.
 fn make_missing(state: &mut State, task: &TaskId, template: &Template, node: &NodeName, epoch: Epoch) {
     for wanted in template.volumes() {
         let id = VolumeId { task: task.clone(), name: wanted.name.clone() };
@@ -58,16 +60,17 @@ fn make_missing(state: &mut State, task: &TaskId, template: &Template, node: &No
     }
 }
 
-/// A slot goes on without what its volumes had.
+/// Detaches a slot's volumes so that it starts with new ones, and emits a warning for each.
 pub(super) fn begin_anew(state: &mut State, volumes: Vec<Volume>) {
     for (Volume { id, node, .. }, kept) in volumes.iter().zip(leave_behind(state, volumes.clone())) {
         let message =
-            format!("{} of {} begins anew; what it had is kept on {node} as volume {kept}", id.name, id.task);
-        note(state, Severity::Warning, id, "LeftBehind", message);
+            format!("volume {} of {} is recreated; its previous data is kept on {node} as volume {kept}", id.name, id.task);
+        note(state, Severity::Warning, id, "Detached", message);
     }
 }
 
-/// Keeps volumes of one slot under the next free number, on their node only. Returns their new names.
+/// Detaches volumes of one slot by renaming them with the next free number. They are no longer replicated.
+/// Returns their new names.
 pub(super) fn leave_behind(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     let Some(first) = volumes.first() else { return Vec::new() };
     let number = free_number(state, &first.id.task);
@@ -79,8 +82,8 @@ pub(super) fn leave_behind(state: &mut State, volumes: Vec<Volume>) -> Vec<Volum
     names
 }
 
-/// Stores volumes of one slot without their replicas. A replica of a volume that is out of reach may be all that is left of the
-/// data, so it becomes a volume of its own.
+/// Stores volumes of one slot without their replicas. The replica of an unreachable volume may be the only
+/// remaining data, so it is kept as a separate volume.
 fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
@@ -109,26 +112,26 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
                 Severity::Info,
                 &id,
                 "ReplicaKept",
-                format!("this was the replica of {} on {node}", volume.id),
+                format!("kept the replica of {} on {node} as a separate volume", volume.id),
             );
             state.put_volume(Volume { id, ..volume });
         }
     }
 }
 
-/// The lowest number that no volume of a slot has.
+/// The lowest suffix number not used by any detached volume of a slot.
 pub(super) fn free_number(state: &State, slot: &TaskId) -> u32 {
     let taken: BTreeSet<&str> =
         state.volumes().all_of_slot(slot).filter_map(|volume| volume.id.number()).collect();
     (1..u32::MAX).find(|number| !taken.contains(number.to_string().as_str())).unwrap_or(u32::MAX)
 }
 
-/// The log gives a task to a migration's target: the volumes are there now.
+/// Moves a task's volumes to the target node when its migration commits.
 pub(super) fn commit(state: &mut State, migration: &Migration) {
     follow_task(state, &migration.task, &migration.target, |dir| dir.moved(migration.id));
 }
 
-/// A migration is called off that had begun: what the target has got of the volumes is of no use.
+/// Discards the volume data that the target of an aborted migration has received.
 pub(super) fn abort(state: &mut State, migration: &Migration) {
     let carried = state.carried_volumes(&migration.task);
     for dir in carried.map(|volume| volume.dir.moved(migration.id)).collect::<Vec<_>>() {
@@ -136,7 +139,7 @@ pub(super) fn abort(state: &mut State, migration: &Migration) {
     }
 }
 
-/// A node says where its task stands: from the first start on there is something in its volumes.
+/// Marks a task's volumes as used once its node reports that the task has started.
 pub(super) fn observe(state: &mut State, task: &TaskId) {
     if state.task(task).is_some_and(has_run) {
         mark_used(state, task);
@@ -145,9 +148,9 @@ pub(super) fn observe(state: &mut State, task: &TaskId) {
 
 fn has_run(task: &Task) -> bool {
     match task.observed.phase {
-        // While a task is being stopped this may be out of date.
+        // The phase may be stale while a task is being stopped.
         TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited => task.desired == Desired::Run,
-        // A task that is being stopped, or whose node is lost, has run only if its node said so before.
+        // In these phases, the task counts as having run only if its node reported so earlier.
         TaskPhase::Pending
         | TaskPhase::Preparing
         | TaskPhase::Stopping
@@ -164,12 +167,12 @@ fn mark_used(state: &mut State, task: &TaskId) {
     }
 }
 
-/// Nodes have removed what they were told to.
+/// Records that a node has removed the given volume directories.
 pub(super) fn discarded(state: &mut State, node: &NodeName, dirs: &[VolumeDir]) {
     dirs.iter().for_each(|dir| state.volume_discarded(node, dir));
 }
 
-/// A user gives up what is in a volume.
+/// Deletes a volume and its data at a user's request.
 pub(super) fn delete(state: &mut State, id: &VolumeId) -> Result<Reply, Refusal> {
     let unknown = || Refusal::UnknownVolume { id: id.clone() };
     let volume = state.volume(id).cloned().ok_or_else(unknown)?;
@@ -189,11 +192,11 @@ fn remove(state: &mut State, volume: Volume) {
         Severity::Info,
         &volume.id,
         "Deleted",
-        format!("its contents on {} are removed", volume.node),
+        format!("removing the volume's data from {}", volume.node),
     );
 }
 
-/// A workload is gone, and a user has said that its volumes go with it.
+/// Deletes all volumes of a workload that a user deleted together with its volumes.
 pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
     let theirs = state.volumes().records().values().filter(|volume| volume.id.task.workload == *workload);
     for volume in theirs.cloned().collect::<Vec<_>>() {
@@ -201,14 +204,14 @@ pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
     }
 }
 
-/// A node has left the cluster. What it had is kept in mind, in case its disk turns up again; the slots go on without it, from
-/// second copies if there are any.
+/// Detaches the volumes of a deleted node. Their records are kept in case the disk turns up again. The slots
+/// fail over to replicas if there are any.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     state.forget_discarded_volumes(node);
     for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>() {
         match volumes[0].id.is_left_behind() {
             true => put_without_replicas(state, volumes),
-            // It may have run on without the cluster until its machine was switched off.
+            // The task may have kept writing, cut off from the cluster, until the machine was shut down.
             false => go_on(state, &volumes[0].id.task, state.clock_ms()),
         }
     }
@@ -223,8 +226,8 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     }
 }
 
-/// A user's import has reached a node. If the slot has one of these volumes already, or others elsewhere, all new ones wait under
-/// the next free number until a user attaches them.
+/// Records volumes that a user imported on a node. If they conflict with the slot's existing volumes or task,
+/// all of them are recorded as detached under the next free number until a user attaches them.
 pub(super) fn import(
     state: &mut State,
     node: &NodeName,
@@ -232,7 +235,7 @@ pub(super) fn import(
 ) -> Result<Reply, Refusal> {
     state.node(node).ok_or_else(|| Refusal::UnknownNode { node: node.clone() })?;
     let is_new = |one: &&ImportedVolume| state.volumes().records().values().all(|known| known.dir != one.dir);
-    // A scheduler that got no answer may have asked again.
+    // A scheduler that got no response may have retried the import.
     let Some(first) = imported.first().filter(is_new) else { return Ok(Reply::Done) };
     let slot = &first.id.task;
     let fits = state.volumes().of_slot(slot).all(|other| other.node == *node);
@@ -244,15 +247,16 @@ pub(super) fn import(
     let number = (!imported.iter().all(is_free)).then(|| free_number(state, slot));
     for ImportedVolume { id, dir, size_bytes } in imported {
         let id = number.map_or_else(|| id.clone(), |number| id.left_behind(number));
-        note(state, Severity::Info, &id, "Imported", format!("it is on {node}"));
+        note(state, Severity::Info, &id, "Imported", format!("volume imported on {node}"));
         let volume = Volume::new(id, node.clone(), dir.clone(), *size_bytes, state.clock_ms());
         state.put_volume(Volume { used: true, ..volume });
     }
     Ok(Reply::Done)
 }
 
-/// Gives a slot another volume, for instance one that it had left behind. The two change names. Volumes that were left behind
-/// together come back together, unless the user gives one of them another name.
+/// Attaches a volume, such as a detached one, to a slot. It swaps names with the slot's current volume.
+/// Volumes that were detached together are attached together, unless the user attaches one of them under a
+/// different name.
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<Reply, Refusal> {
     let group = existing_group(state, id)?;
     let is_whole = id.is_left_behind() && id.base_name() == to.name;
@@ -271,7 +275,7 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<
         state.remove_volume(&volume.id);
         replaced
             .extend(state.volume(&to).cloned().map(|present| Volume { id: volume.id.clone(), ..present }));
-        note(state, Severity::Info, &to, "Attached", format!("it was {} before", volume.id));
+        note(state, Severity::Info, &to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
     match id.is_left_behind() {
@@ -281,7 +285,8 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> Result<
     Ok(Reply::Done)
 }
 
-/// Refuses volumes that are in use or gone, and whatever would leave a slot with volumes on two nodes.
+/// Refuses to attach volumes that are in use or on a deleted node, or that would leave a slot with volumes on
+/// two nodes.
 fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refusal> {
     let is_swapped =
         |other: &Volume| swaps.iter().any(|(volume, to)| other.id == volume.id || other.id == *to);
@@ -294,7 +299,7 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
         }
         if state.node(&volume.node).is_none() {
             let why = format!(
-                "is on {}, which was deleted; `clusterctl get volumes` lists the others",
+                "is on deleted node {}; run `clusterctl get volumes` to list other volumes",
                 volume.node
             );
             return Err(Refusal::VolumeUnavailable { id: volume.id.clone(), why });

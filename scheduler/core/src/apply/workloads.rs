@@ -1,4 +1,4 @@
-//! What users ask for.
+//! Creates, updates, scales, restarts and deletes workloads.
 
 use super::checkpoints::forget_failed;
 use super::daemons::{seat_all, seats};
@@ -33,14 +33,15 @@ pub(super) fn apply(
     check_fields(name, labels, spec)?;
     let old = state.workload(name).cloned();
     let spec = &with_autoscaled_replicas(spec, old.as_ref());
-    // Whoever brings back what was deleted overwrites nothing.
+    // Recreating a deleted workload can't overwrite anything, so ignore the etag.
     let etag = etag.filter(|_| old.is_some());
     check_etag(name, old.as_ref(), etag)?;
     let Some(old) = old else { return create(state, name, labels, spec) };
     check_not_deleting(&old)?;
     check_same_kind(&old.spec, spec)?;
     if old.spec.template != spec.template {
-        // A revision that has come back may ask for less than its volumes have by now.
+        // Only checked for a changed template: after a rollback, the current one may request less than the
+        // volumes' size.
         check_sizes(state, name, &spec.template)?;
     }
     if old.labels == *labels && old.spec == *spec {
@@ -50,7 +51,8 @@ pub(super) fn apply(
     update(state, old, labels.clone(), spec.clone())
 }
 
-/// Applying a manifest doesn't undo autoscaling. Zero replicas turn it off.
+/// Keeps the autoscaler's current replica count when a manifest is applied. Zero replicas disable
+/// autoscaling.
 fn with_autoscaled_replicas(spec: &WorkloadSpec, old: Option<&Workload>) -> WorkloadSpec {
     let present = old.map(|old| old.spec.replicas).filter(|replicas| *replicas > 0);
     let scaled = spec
@@ -79,7 +81,7 @@ pub(super) fn scale(
     update(state, old, labels, spec)
 }
 
-/// A new revision of the same template: the planner replaces the tasks as for any other.
+/// Creates a new revision with the same template, which makes the planner replace all tasks.
 pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     check_etag(name, Some(&old), etag)?;
@@ -90,7 +92,8 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName, etag: Option<&str>
     Ok(updated(old.spec, Vec::new()))
 }
 
-/// Ends a workload's tasks. Its volumes are kept, in case there is one of that name again, unless the user says otherwise.
+/// Marks a workload for deletion, which stops its tasks. Unless `volumes` is set, its volumes are kept for a
+/// future workload of the same name.
 pub(super) fn delete(
     state: &mut State,
     name: &WorkloadName,
@@ -105,11 +108,11 @@ pub(super) fn delete(
     }
     let etag = state.applied().to_string();
     state.put_workload(Workload { deleting: true, discards_volumes, etag, ..old.clone() });
-    note(state, name, "Deleting", "its tasks are being stopped".into());
+    note(state, name, "Deleting", "stopping all tasks".into());
     Ok(updated(old.spec, Vec::new()))
 }
 
-/// The planner's last step after a deletion.
+/// Removes a deleted workload once all its tasks are gone.
 pub(super) fn remove(state: &mut State, name: &WorkloadName) -> Result<Reply, Refusal> {
     let old = existing(state, name)?;
     if !old.deleting || state.tasks_of(name).next().is_some() {
@@ -120,7 +123,7 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> Result<Reply, Re
     if old.discards_volumes {
         volumes::delete_of(state, name);
     }
-    note(state, name, "Deleted", "nothing is left of it".into());
+    note(state, name, "Deleted", "workload removed".into());
     Ok(Reply::Done)
 }
 
@@ -138,7 +141,7 @@ fn create(
     Ok(Reply::Workload { change: WorkloadChange::Created, previous: None, warnings })
 }
 
-/// Whether a workload can be made of a spec that wasn't written for it.
+/// Validates a new workload whose spec comes from elsewhere, such as a checkpoint.
 pub(super) fn check_new(
     state: &State,
     name: &WorkloadName,
@@ -149,7 +152,7 @@ pub(super) fn check_new(
     check_possible(state, &spec.template)
 }
 
-/// A workload of that name, the first.
+/// Stores a new workload at revision 1.
 pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) {
     let workload = Workload {
         name: name.clone(),
@@ -178,22 +181,23 @@ pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, s
     note(state, name, "Created", amount(spec));
 }
 
-/// Writes a workload's next revision: of a job it is a run.
+/// Stores a workload's next revision. For a job, this starts a new run.
 fn put_next(state: &mut State, old: &Workload, new: Workload, origin: Origin) {
     if new.spec.kind.ends() { put_run(state, new) } else { put_revision(state, old, new, origin) }
 }
 
-/// How many tasks there will be, for an event.
+/// Describes a workload's task count or schedule for an event message.
 fn amount(spec: &WorkloadSpec) -> String {
     match (spec.kind, &spec.cron) {
         (WorkloadKind::Service, _) => format!("replicas: {}", spec.replicas),
-        (WorkloadKind::Daemon, _) => "one task on each node that fits".into(),
+        (WorkloadKind::Daemon, _) => "one task per eligible node".into(),
         (_, Some(cron)) => format!("schedule: {} ({})", cron.schedule, cron.time_zone),
         (_, None) => format!("completions: {}", spec.replicas),
     }
 }
 
-/// Whether what there is has failed, or ended for good: then another limit or restart policy is a reason to try it again.
+/// Whether a workload has failed or has tasks that finished for good. If so, a change of limits or restart
+/// policy creates a new revision instead of being applied in place.
 fn has_given_up(state: &State, old: &Workload) -> bool {
     if old.spec.kind.ends() {
         return old.run().is_some_and(|run| run.failure.is_some());
@@ -214,7 +218,7 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     }
     network::check_ports(state, &old.name, &spec)?;
     let mut warnings = warnings(state, &old.name, Some(&old.spec), &spec);
-    // The next run of a schedule has the new template; the present one isn't disturbed.
+    // A cron workload uses the new template from its next run; the active run isn't disturbed.
     let begins = retemplated && spec.kind != WorkloadKind::Cron;
     let revision = if begins { old.revision + 1 } else { old.revision };
     let message = match begins {
@@ -237,43 +241,43 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     seat_all(state);
     note(state, &old.name, "Updated", message);
     if adjusted {
-        note(state, &old.name, "Adjusted", "its tasks run on, and get the new values".into());
+        note(state, &old.name, "UpdatedInPlace", "applied the new values to the running tasks".into());
         warnings.extend(overfull(state, &old.name));
     }
     Ok(updated(old.spec, warnings))
 }
 
-/// Warns of nodes that have promised more than they have, since a workload's tasks may take more.
+/// Returns a warning if an in-place resource increase has overcommitted any of the workload's nodes.
 fn overfull(state: &State, name: &WorkloadName) -> Option<String> {
     let nodes: BTreeSet<&NodeName> = state.tasks_of(name).filter_map(|task| task.node.as_ref()).collect();
     let is_overfull = |node: &&Node| check_room(state.used(&node.name), node.about.room()).is_err();
     let overfull = nodes.into_iter().filter_map(|node| state.node(node)).filter(is_overfull);
     let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
-        format!("{} promised more than there is; `clusterctl migrate` moves tasks away", names.join(", "))
+        format!("nodes are now overcommitted: {}; use `clusterctl migrate` to move tasks off them", names.join(", "))
     })
 }
 
-/// A service can't become a job: what there is of its tasks and volumes would mean something else.
+/// Refuses to change a workload's type, which would change the meaning of its existing tasks and volumes.
 fn check_same_kind(old: &WorkloadSpec, new: &WorkloadSpec) -> Result<(), Refusal> {
     if old.kind == new.kind {
         return Ok(());
     }
-    let problem = "can't change; delete the workload first, or choose another name".into();
+    let problem = "is immutable; delete the workload first or choose another name".into();
     Err(Refusal::Invalid { violations: vec![Violation { field: "spec.type".into(), problem }] })
 }
 
 fn check_scales(workload: &Workload) -> Result<(), Refusal> {
     let problem = match workload.spec.kind {
         WorkloadKind::Service => return Ok(()),
-        WorkloadKind::Daemon => "a daemon has one task on each node that fits; change its `nodeSelector`",
-        WorkloadKind::Job | WorkloadKind::Cron => "a job has `job: { completions: ... }`; apply its manifest",
+        WorkloadKind::Daemon => "a daemon can't be scaled: it runs one task per eligible node; change its `nodeSelector` instead",
+        WorkloadKind::Job | WorkloadKind::Cron => "a job can't be scaled; set `job: { completions: ... }` in its manifest instead",
     };
     let (field, problem) = ("spec.replicas".into(), problem.into());
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
 }
 
-/// What a user should know of a spec that is accepted.
+/// Collects the warnings to show the user about an accepted spec.
 fn warnings(
     state: &State,
     name: &WorkloadName,
@@ -295,8 +299,8 @@ fn warnings(
     warnings.extend(network::strangers(state, name, new));
     if old.is_some_and(|old| old.node_loss() != new.node_loss()) {
         warnings.push(
-            "onNodeLoss holds for each task from the next time it is placed or moved: \
-             its present node was told the old one"
+            "the new onNodeLoss policy applies to each task from its next placement or migration; \
+             until then its node uses the old policy"
                 .into(),
         );
     }
@@ -308,12 +312,12 @@ fn warnings(
         |(image, present): &(&str, &str)| state.image(image).is_some_and(|now| now.pinned() != *present);
     for (image, _) in images.filter(is_stale).collect::<BTreeSet<_>>() {
         warnings
-            .push(format!("{image} was imported anew since; `clusterctl restart {name}` has it run that"));
+            .push(format!("image {image} has changed since this revision was created; run `clusterctl restart {name}` to use the new image"));
     }
     warnings
 }
 
-/// What becomes of volumes.
+/// Collects warnings about volumes that a spec change leaves unused, reuses, replicates or puts at risk.
 fn volume_warnings(
     state: &State,
     name: &WorkloadName,
@@ -324,16 +328,16 @@ fn volume_warnings(
     let mut warnings = Vec::new();
     if let Some(kept) = volumes_of(state, name, new.replicas..before, |_| true) {
         warnings
-            .push(format!("kept for later: {kept}; `clusterctl delete volume` deletes what you don't need"));
+            .push(format!("keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer need"));
     }
     let mounted = |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
     if let Some(found) = volumes_of(state, name, before..new.replicas, mounted) {
-        warnings.push(format!("used again, with what is in it: {found}"));
+        warnings.push(format!("reusing existing data in {found}"));
     }
     let changed = old.is_none_or(|old| old.template != new.template);
     let left_out = volumes_of(state, name, 0..new.replicas, |volume| !mounted(volume));
     if let Some(left_out) = left_out.filter(|_| changed) {
-        warnings.push(format!("kept, but not mounted by this template: {left_out}"));
+        warnings.push(format!("keeping {left_out}, which this template doesn't mount"));
     }
     let news = old.is_none_or(|old| old.on_node_loss != new.on_node_loss);
     let is_replicated = new.template.replication().is_some();
@@ -341,22 +345,22 @@ fn volume_warnings(
         new.template.volumes().find(|volume| changed && is_replicated && volume.replicas < 2)
     {
         warnings.push(format!(
-            "volume {} is replicated too, because the volumes of a task are one consistency group",
+            "volume {} is also replicated, because all volumes of a task form one consistency group",
             single.name
         ));
     }
     let has_single = new.template.has_volumes() && !is_replicated;
     if news && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
-            "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds starts on another node with empty \
-             volumes; what it had is kept on the lost node (`clusterctl get volumes`)"
+            "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds restarts on another node with empty \
+             volumes; its old data stays on the lost node (see `clusterctl get volumes`)"
                 .into(),
         );
     }
     warnings
 }
 
-/// Names the volumes of some slots, if there are any: the first three, and how many more.
+/// Lists the matching volumes of a range of slots for a message: the first three, and a count of the rest.
 fn volumes_of(
     state: &State,
     name: &WorkloadName,
@@ -377,7 +381,7 @@ fn volumes_of(
     }
 }
 
-/// Refuses a template whose volumes are smaller than those that there are: a file system can't shrink while it is used.
+/// Refuses a template that would shrink existing volumes, because a mounted file system can't shrink.
 fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Result<(), Refusal> {
     let first = TaskId { workload: name.clone(), slot: 0 };
     let theirs = state.volumes().records().range(VolumeId { task: first, name: String::new() }..);
@@ -389,7 +393,7 @@ fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Resul
             theirs.iter().find(|volume| volume.id.name == wanted.name && volume.size_bytes > wanted.size.0);
         if let Some(volume) = larger {
             let problem = format!(
-                "{} is less than volume {} has ({}); volumes can grow, but not shrink",
+                "{} is less than the current size of volume {} ({}); volumes can't shrink",
                 wanted.size,
                 volume.id,
                 MemoryBytes(volume.size_bytes)
@@ -422,8 +426,8 @@ pub(super) fn check_not_deleting(workload: &Workload) -> Result<(), Refusal> {
     if workload.deleting { Err(Refusal::BeingDeleted { name: workload.name.clone() }) } else { Ok(()) }
 }
 
-/// Refuses what could run nowhere. Without nodes there is nothing to compare
-/// with, and the tasks wait.
+/// Refuses a template that couldn't run on any node. In a cluster without nodes, the image and size checks
+/// are skipped and the tasks stay pending.
 pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), Refusal> {
     secrets::check_sources(state, template)?;
     if state.nodes().is_empty() {
@@ -433,7 +437,7 @@ pub(super) fn check_possible(state: &State, template: &Template) -> Result<(), R
     check_size(state, template)
 }
 
-/// Refuses an image that no node has: nothing would bring it there.
+/// Refuses an image that no node has, because nodes don't pull images on their own.
 fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
     let Some((i, image)) = template.images().enumerate().find(|(_, image)| state.image(image).is_none())
     else {
@@ -443,14 +447,14 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
     let known: Vec<&str> = known.map(|image| image.reference.as_str()).take(5).collect();
     let known = if known.is_empty() { "none".into() } else { known.join(", ") };
     let problem = format!(
-        "no node has {image:?}: import it with `clusterctl image import FILE` (`docker save {image} -o FILE` makes \
-         one); there are: {known}"
+        "image {image:?} not found on any node; import it with `clusterctl image import FILE` (create FILE with \
+         `docker save {image} -o FILE`); available images: {known}"
     );
     let field = format!("{}.image", template.container_path(i));
     Err(Refusal::Invalid { violations: vec![Violation { field, problem }] })
 }
 
-/// Refuses what no node could hold even when empty.
+/// Refuses a template that wouldn't fit on any node, even an empty one.
 fn check_size(state: &State, template: &Template) -> Result<(), Refusal> {
     let needs = Needs::of_template(template).amounts;
     let mut lacks = Vec::new();
@@ -460,7 +464,7 @@ fn check_size(state: &State, template: &Template) -> Result<(), Refusal> {
             Err(lack) => lacks.push((lack, &node.name)),
         }
     }
-    // Of equals, the first by name.
+    // Break ties by node name.
     let largest = lacks.into_iter().rev().max_by_key(|(lack, _)| lack.free());
     match largest {
         Some((lack, name)) => Err(Refusal::TooLarge { lack, largest: name.clone() }),

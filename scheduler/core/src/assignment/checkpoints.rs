@@ -1,4 +1,4 @@
-//! What a node takes, and which files it keeps.
+//! Computes which checkpoints each node must take, and which checkpoint files it must keep.
 
 use crate::checkpoints::wanted;
 use crate::state::State;
@@ -7,12 +7,13 @@ use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::{Checkpoint, CheckpointPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What each node takes and keeps. It is made for all nodes at once, because one checkpoint builds on others.
+/// The checkpoint assignments of all nodes. Computed for all nodes at once because incremental checkpoints
+/// depend on their bases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Duties(BTreeMap<NodeName, BTreeMap<CheckpointName, CheckpointAssignment>>);
 
 impl Duties {
-    /// As the state wants it.
+    /// Computes the checkpoint assignments from the state.
     pub fn of(state: &State) -> Duties {
         let keepers = keepers(state);
         let mut duties = Duties::default();
@@ -37,12 +38,12 @@ impl Duties {
         duties
     }
 
-    /// What one node takes and keeps.
+    /// The checkpoint assignments of one node.
     pub(super) fn of_node(&self, node: &NodeName) -> BTreeMap<CheckpointName, CheckpointAssignment> {
         self.0.get(node).cloned().unwrap_or_default()
     }
 
-    /// The nodes that have other duties than before.
+    /// The nodes whose checkpoint assignments differ from those in `before`.
     pub fn changed_since<'a>(&'a self, before: &'a Duties) -> impl Iterator<Item = &'a NodeName> {
         let nodes: BTreeSet<&NodeName> = self.0.keys().chain(before.0.keys()).collect();
         nodes.into_iter().filter(|node| self.0.get(*node) != before.0.get(*node))
@@ -69,7 +70,8 @@ fn addresses(state: &State, checkpoint: &Checkpoint) -> Vec<std::net::SocketAddr
     holders.map(|node| node.about.peer_address).collect()
 }
 
-/// Who keeps what: whoever is to have a file, and whoever has it and wasn't let go.
+/// The nodes that must keep each checkpoint file: its desired holders, plus current holders that haven't been
+/// released.
 fn keepers(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
     let mut keepers = wanted(state);
     for (name, nodes) in &mut keepers {

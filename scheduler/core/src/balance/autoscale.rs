@@ -1,5 +1,5 @@
 //! Scales services by their CPU usage, with the formula of Kubernetes' HorizontalPodAutoscaler:
-//! `replicas = ceil(total usage / target)`, unless the mean is within a tenth of the target.
+//! `replicas = ceil(total usage / target)`, unless the mean usage is within 10% of the target.
 
 use super::relief::cores;
 use crate::command::Op;
@@ -10,19 +10,22 @@ use dray_model::usage::millis;
 use dray_model::{Task, Workload, WorkloadName};
 use std::collections::BTreeMap;
 
-/// A task's usage counts once it has run for this long. Before that its last half minute includes its start.
+/// How long a task must be ready before its usage counts. Until then, the 30-second usage window includes its
+/// startup.
 const WARM_UP_MS: u64 = 60_000;
-/// After so long a task is past its start, even if overload makes its readiness flap.
+/// Time after which a task counts as warmed up, even if overload makes its readiness flap.
 const START_MAX_MS: u64 = 300_000;
-/// One task counts for at most so many times the target, so that one runaway or one lying node can't scale a service alone.
+/// Cap on one task's usage, as a multiple of the target, so that one runaway task or malicious node can't
+/// scale a service on its own.
 const SHARE_MAX: u64 = 4;
-/// How far the mean may be from the target without scaling, in percent.
+/// How far the mean usage may deviate from the target without scaling, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
 
-/// Remembers since when workloads have wanted fewer replicas. A new leader starts the delay again.
+/// Autoscaler state: tracks each workload's scale-down delay. The delay restarts when the leader changes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Autoscaler {
-    /// Since when, and the most that was wanted since.
+    /// For each workload waiting to scale down: when the delay started, and the highest desired replica count
+    /// since.
     low: BTreeMap<WorkloadName, (u64, u32)>,
 }
 
@@ -57,7 +60,7 @@ impl Autoscaler {
                 };
                 let tasks = if count == 1 { "task uses" } else { "tasks use" };
                 let reason = format!(
-                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total}, the target is {target} each"
+                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} (target: {target} per task)"
                 );
                 ops.push(Op::Autoscale {
                     name: workload.name.clone(),
@@ -71,7 +74,7 @@ impl Autoscaler {
     }
 }
 
-/// The usage of each task that is ready, measured and past its start, in thousandths of a CPU.
+/// Returns the CPU usage, in millicores, of each task that is ready, measured and warmed up.
 fn warm_usage(state: &State, loads: &Loads, workload: &Workload, now_ms: u64) -> Vec<u64> {
     let is_warm = |task: &&Task| {
         let seen = &task.observed;
@@ -83,7 +86,8 @@ fn warm_usage(state: &State, loads: &Loads, workload: &Workload, now_ms: u64) ->
     measured.filter(|task| task.span_ms >= WARM_UP_MS / 2).map(|task| millis(task.demand.cpu[0])).collect()
 }
 
-/// Tasks without usage count as idle when scaling up, and as busy when scaling down. One step at most doubles, or adds four.
+/// Computes the desired replica count. Tasks without metrics count as idle when scaling up, and as at the
+/// target when scaling down. One step at most doubles the count or adds four replicas, whichever is more.
 fn wanted(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
     let (target, used) = (
         u128::from(policy.target_cpu.0.max(1)),

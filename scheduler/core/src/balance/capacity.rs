@@ -1,4 +1,5 @@
-//! Makes capacity for pending tasks: by migrating others if that helps, and else by stopping tasks of a lower priority.
+//! Frees capacity for pending tasks: by migrating other tasks if possible, otherwise by preempting
+//! lower-priority tasks.
 
 use super::planner::{EFFORT, Planner};
 use super::rules::evict;
@@ -11,15 +12,16 @@ use dray_model::{Desired, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// How many pending tasks a round looks at: of each workload, and in all.
+/// Maximum number of pending tasks examined in one round, both per workload and in total.
 const STUCK_MAX: usize = 16;
-/// How many nodes are tried for one pending task.
+/// Number of candidate nodes tried for one pending task.
 const NODES_TRIED: usize = 8;
-/// The most tasks that give way to one.
+/// Maximum number of tasks migrated or preempted for one pending task.
 const DISPLACED_MAX: usize = 8;
-/// How long a task waits before anything is stopped for it: a node may be on its way back, or a migration become possible.
+/// How long a task must be pending before it preempts others. A node may recover or a migration become
+/// possible in the meantime.
 const PREEMPTION_DELAY_MS: u64 = 20_000;
-/// The same where one round can't try all nodes.
+/// Preemption delay used when one round can't try all candidate nodes.
 pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 
 pub(super) fn make_capacity(planner: &mut Planner<'_>) {
@@ -28,13 +30,13 @@ pub(super) fn make_capacity(planner: &mut Planner<'_>) {
     stuck.truncate(STUCK_MAX);
     stuck.sort_by_key(|(task, _)| Reverse(priority(state, task)));
     for (task, constraints) in stuck {
-        // What is left of the effort must be enough to tell that no migration helps.
+        // Keep enough search budget to establish that no migration helps.
         if planner.is_done() || planner.effort < EFFORT / 2 {
             return;
         }
         let nodes = crowded(planner, &constraints);
         let waited_ms = planner.now_ms.saturating_sub(task.observed.since_ms);
-        // A migration that nobody will start doesn't help.
+        // Migrations that are only suggested won't free any capacity.
         if planner.only_suggests()
             && waited_ms >= PREEMPTION_DELAY_MS
             && let Some(preempting) = with_preemption(planner, task, &constraints, &nodes)
@@ -45,7 +47,7 @@ pub(super) fn make_capacity(planner: &mut Planner<'_>) {
         if by_migration(planner, task, &constraints, &nodes) || planner.only_suggests() {
             continue;
         }
-        // In a large cluster each round tries other nodes, so more rounds have to fail.
+        // In a large cluster each round tries different nodes, so wait for more rounds to fail.
         let is_certain = !planner.is_done() && nodes.len() <= NODES_TRIED;
         if waited_ms >= if is_certain { PREEMPTION_DELAY_MS } else { PREEMPTION_DELAY_MAX_MS } {
             by_last_resort(planner, task, &constraints, &nodes);
@@ -53,7 +55,8 @@ pub(super) fn make_capacity(planner: &mut Planner<'_>) {
     }
 }
 
-/// Preempts, unless a migration that the balancer would normally put off can spare the victims. A stop is worse than any migration.
+/// Preempts tasks, unless a migration that the balancer would normally defer can spare the victims. Any
+/// migration is preferable to a preemption.
 fn by_last_resort<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
@@ -78,7 +81,8 @@ fn priority(state: &State, task: &Task) -> i32 {
     state.workload(&task.id.workload).map_or(0, |workload| workload.spec.priority)
 }
 
-/// The tasks for which there is no capacity, and none is about to be freed. Of tasks with the same needs only the first.
+/// Returns the pending tasks that fit on no node, even after planned departures. Of tasks with identical
+/// requirements, only the first is included.
 fn stuck<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
     let (state, room) = (planner.state, &mut planner.room);
     room.remove_stopping();
@@ -105,7 +109,7 @@ fn stuck<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
     stuck
 }
 
-/// The nodes on which only other tasks are in the way, the least reserved first.
+/// Returns the nodes where the task would fit if other tasks left, least reserved first.
 fn crowded<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
     let room = &planner.room;
     let is_large_enough = |node: &Node| {
@@ -133,18 +137,19 @@ fn by_migration<'a>(
     constraints: &Constraints,
     nodes: &[&'a Node],
 ) -> bool {
-    // The most promising nodes, and some others in turn.
+    // Try the most promising nodes, plus a rotating sample of the rest.
     let (first, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
     let rest = planner.rotated(rest.to_vec(), NODES_TRIED / 2);
     first.iter().chain(&rest).take(NODES_TRIED).any(|node| {
         let reason =
-            format!("capacity: {} is pending, and fits on {} without this task", pending.id, node.name);
+            format!("capacity: {} is pending and fits on {} without this task", pending.id, node.name);
         let migrate = |trial: &mut Planner<'a>, task| !trial.is_done() && evict(trial, task, &reason).is_ok();
         planner.attempt(|trial| vacate(trial, constraints, node, migrate))
     })
 }
 
-/// The plan with a preemption on the node where the least important tasks, and of those the fewest, have to stop.
+/// Returns the plan extended by one preemption, on the node whose victims have the lowest priority and, on a
+/// tie, are fewest.
 fn with_preemption<'a>(
     planner: &Planner<'a>,
     pending: &Task,
@@ -156,7 +161,7 @@ fn with_preemption<'a>(
         return None;
     }
     let gives_way = |task: &Task| {
-        // It would start again beside its volumes, whatever the rules say.
+        // A victim with volumes would restart on the same node, regardless of anti-affinity.
         let comes_back =
             constraints.avoids(&task.id.workload) && state.carried_volumes(&task.id).next().is_some();
         priority(state, task) < own && task.migration.is_none() && !state.is_seated(task) && !comes_back
@@ -190,8 +195,8 @@ fn with_preemption<'a>(
     Some(trial)
 }
 
-/// Removes tasks from a node until the pending task fits, and keeps the capacity for it. The smallest task that is enough goes
-/// first, or else the largest.
+/// Removes tasks from a node until the pending task fits, then reserves the capacity for it. Each step
+/// removes the smallest task that covers the shortfall, or else the largest task.
 fn vacate<'a>(
     planner: &mut Planner<'a>,
     constraints: &Constraints,
@@ -223,11 +228,12 @@ fn vacate<'a>(
     false
 }
 
-/// How much of something a task frees when it leaves.
+/// Computes how much of the missing resource a task frees by leaving its node.
 type Frees<'o> = Box<dyn Fn(Claim<'_>) -> u64 + 'o>;
 
-/// How much is missing, if the departure of tasks can remove an obstacle.
-#[expect(clippy::wildcard_enum_match_arm, reason = "all other obstacles belong to the node")]
+/// Returns the missing amount behind a placement blocker, or `None` if removing tasks can't clear the
+/// blocker.
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other blockers are properties of the node")]
 fn shortfall(obstacle: &Obstacle) -> Option<(u64, Frees<'_>)> {
     Some(match obstacle {
         Obstacle::Cpu { needs, free } => (needs.0 - free.0, Box::new(|claim| claim.amounts.cpu_millis)),

@@ -1,5 +1,6 @@
-//! Mode `consolidate`: each node in use costs a rent. So an empty node is taken into use only if that saves more than the rent, and
-//! a node is emptied, wholly or not at all, if the others can carry its tasks for less.
+//! Balancer mode `consolidate`: packs tasks onto fewer nodes by charging a fixed cost (rent) for each node in
+//! use. An empty node is brought into use only if that saves more than the rent. A node is emptied,
+//! completely or not at all, if the other nodes can run its tasks for less than the rent.
 
 use super::planner::Planner;
 use super::relief::{contended, relieve_onto};
@@ -11,15 +12,16 @@ use dray_model::usage::millis;
 use dray_model::{Node, Task};
 use std::cmp::Reverse;
 
-/// The rent, as a share of the node's cores.
+/// Fixed cost of keeping a node in use, as a fraction of its cores.
 const RENT: f32 = 0.04;
-/// The nodes that take an emptied node's tasks are judged by a knee that is so much lower, so that no ripple undoes it.
+/// Hysteresis: [`KNEE`] is lowered by this much for nodes that receive an emptied node's tasks, so that small
+/// load changes don't undo the consolidation.
 const MARGIN: f32 = 0.2;
-/// An emptied node is expected to stay empty for so many payback times of an ordinary migration: four hours.
+/// How long an emptied node is expected to stay empty, in migration payback periods (four hours in total).
 const STAY: f32 = 24.0;
-/// Tasks are packed only when their load has been seen for this long.
+/// Minimum usage history that a task needs before it is consolidated.
 const MEASURED_MIN_MS: u64 = 300_000;
-/// How many nodes one round tries to empty.
+/// Number of nodes that one round tries to empty.
 const NODES_TRIED: usize = 3;
 
 pub(super) fn consolidate(planner: &mut Planner<'_>) {
@@ -27,7 +29,8 @@ pub(super) fn consolidate(planner: &mut Planner<'_>) {
     while !planner.is_done() && !planner.is_quiet && empty_one(planner) {}
 }
 
-/// The open nodes with recent usage that are in use, or that aren't.
+/// Returns the schedulable nodes with recent metrics that are in use, or those that are empty if `in_use` is
+/// false.
 fn nodes<'a>(planner: &mut Planner<'a>, in_use: bool) -> Vec<(&'a Node, NodeLoad)> {
     planner.spend(planner.state.nodes().len() / 2);
     let open = planner
@@ -38,7 +41,7 @@ fn nodes<'a>(planner: &mut Planner<'a>, in_use: bool) -> Vec<(&'a Node, NodeLoad
     open.filter_map(|node| Some((node, *planner.room.load(&node.name)?))).collect()
 }
 
-/// Takes an empty node into use, trying the largest first.
+/// Brings one empty node into use, trying the largest first.
 fn wake(planner: &mut Planner<'_>) -> bool {
     let sources = contended(planner);
     if sources.is_empty() {
@@ -46,7 +49,7 @@ fn wake(planner: &mut Planner<'_>) -> bool {
     }
     let mut empty = nodes(planner, false);
     empty.sort_by_key(|(node, _)| Reverse(node.about.capacity.cpu_millis));
-    // Of equal nodes one is enough to try.
+    // Try only one of several identical nodes.
     empty.dedup_by_key(|(node, _)| (node.about.capacity.cpu_millis, &node.about.labels, &node.taints));
     empty.into_iter().take(8).any(|(node, load)| {
         planner.attempt(|trial| relieve_onto(trial, &sources, &[node]) > RENT * load.cores)
@@ -75,7 +78,8 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
     false
 }
 
-/// The tasks that keep a node in use, the largest first, if all of them can leave and none is on its way there.
+/// Returns the tasks that keep a node in use, largest first. `None` if one of them can't migrate or a task is
+/// migrating to the node.
 fn all_movable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
     let (state, loads) = (planner.state, planner.room.loads());
     let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
@@ -114,13 +118,14 @@ fn empty<'a>(
         })?;
         budget -= added + planner.price(task, load.cores) / STAY;
         let reason =
-            format!("consolidation: {} is emptied, because the other nodes can carry its tasks", source.name);
+            format!("consolidation: emptying {} because its tasks fit on the other nodes", source.name);
         (budget > 0.0 && planner.migrate(task, &target.name, reason)).then_some(())?;
     }
     Some(())
 }
 
-/// Whether these nodes, without their largest, still have the capacity for all of their reservations and their load.
+/// Whether `nodes` would still have capacity for all their reservations and load after losing the largest
+/// node.
 fn survives_a_loss(planner: &Planner<'_>, nodes: &[&Node]) -> bool {
     let holds = |of: fn(Amounts) -> u64, used: fn(&NodeLoad) -> f32| {
         let capacities = nodes.iter().map(|node| of(node.about.capacity) as f32);

@@ -1,4 +1,4 @@
-//! Answers `clusterctl why`, from the same plan that the balancer acts on.
+//! Builds the output of `clusterctl why` from the same plan that the balancer acts on.
 
 use super::capacity::PREEMPTION_DELAY_MAX_MS;
 use super::planner::Planner;
@@ -15,15 +15,16 @@ use dray_model::usage::History;
 use dray_model::{CpuMillis, MemoryBytes, Node, Quantities, Task};
 use std::cmp::Reverse;
 
-/// One answer: a topic of one word, and a sentence.
+/// One line of `clusterctl why` output: a one-word topic and its text.
 pub type Explanation = (&'static str, String);
 
-/// How many of a node's tasks are explained.
+/// Maximum number of tasks listed when explaining a node.
 const TASKS_EXPLAINED: usize = 5;
-/// A history must be this long before requests are recommended from it.
+/// Minimum usage history required to recommend resource requests.
 const RECOMMENDATION_MIN_MS: u64 = 600_000;
 
-/// The requests that would cover a task's usual peak, with a margin of 15 % as Kubernetes' VerticalPodAutoscaler adds.
+/// Recommends resource requests that cover a task's typical peak usage plus 15%, the margin of Kubernetes'
+/// VerticalPodAutoscaler.
 pub fn recommended_requests(history: &History) -> Option<Quantities> {
     let with_margin =
         |amount: u64, unit: u64| (amount.saturating_mul(115) / 100).max(1).div_ceil(unit) * unit;
@@ -34,7 +35,7 @@ pub fn recommended_requests(history: &History) -> Option<Quantities> {
     })
 }
 
-/// Why a task is where it is, and why it stays or leaves.
+/// Explains a task's placement, and why the balancer will or won't migrate it.
 pub fn explain_task(state: &State, loads: &Loads, task: &Task, now_ms: u64) -> Vec<Explanation> {
     let mut planner = planned(state, loads, now_ms, Trigger::Automatic);
     let node = task.node.as_ref().and_then(|name| state.node(name)).filter(|_| !state.is_vacant(task));
@@ -44,12 +45,12 @@ pub fn explain_task(state: &State, loads: &Loads, task: &Task, now_ms: u64) -> V
             let later = || planned(state, loads, now_ms + PREEMPTION_DELAY_MAX_MS, Trigger::Automatic);
             let remedy = remedy(&planner, task)
                 .or_else(|| {
-                    Some(format!("{}, if nothing else helps within a minute", remedy(&later(), task)?))
+                    Some(format!("{}, unless capacity is freed within a minute", remedy(&later(), task)?))
                 })
                 .unwrap_or_else(|| {
-                    "the balancer has no further migration or preemption that would make it fit".into()
+                    "no further migration or preemption would make the task fit".into()
                 });
-            all.extend([("Waits", reason(state, task)), ("Capacity", remedy)]);
+            all.extend([("Pending", reason(state, task)), ("Capacity", remedy)]);
         }
         Some(node) => {
             let usage = loads.task(&task.id).map(|measured| measured.demand);
@@ -57,7 +58,7 @@ pub fn explain_task(state: &State, loads: &Loads, task: &Task, now_ms: u64) -> V
                 (
                     "Usage",
                     format!(
-                        "{}, and {} MiB of memory",
+                        "{}, {} MiB of memory",
                         cores(usage.cpu[0]),
                         mebibytes(usage.memory_bytes).0 >> 20
                     ),
@@ -71,21 +72,21 @@ pub fn explain_task(state: &State, loads: &Loads, task: &Task, now_ms: u64) -> V
     all
 }
 
-/// What the balancer makes of a node's load, and of its busiest tasks.
+/// Explains a node's load, and the balancer's decision for each of its busiest tasks.
 pub fn explain_node(state: &State, loads: &Loads, node: &Node, now_ms: u64) -> Vec<Explanation> {
     let mut planner = planned(state, loads, now_ms, Trigger::Automatic);
     let mut all = vec![("Load", describe(&planner, loads.nodes.get(&node.name)))];
     let closed = [
-        (node.cordoned, "it is cordoned"),
-        (node.disk_pressure, "its disk is nearly full"),
-        (node.silent, "it is silent"),
+        (node.cordoned, "the node is cordoned"),
+        (node.disk_pressure, "the node is under disk pressure"),
+        (node.silent, "the node is silent (missed heartbeats)"),
     ];
     all.extend(
-        closed.iter().filter(|(is, _)| *is).map(|(_, why)| ("Closed", format!("takes no tasks: {why}"))),
+        closed.iter().filter(|(is, _)| *is).map(|(_, why)| ("Closed", format!("accepts no new tasks: {why}"))),
     );
-    all.extend(node.taints.iter().map(|taint| ("Taint", format!("takes only tasks that tolerate {taint}"))));
+    all.extend(node.taints.iter().map(|taint| ("Taint", format!("accepts only tasks that tolerate {taint}"))));
     let arriving = planner.plan.migrations.iter().filter(|planned| planned.target == node.name);
-    all.extend(arriving.map(|PlannedMigration { task, reason, .. }| ("Gets", format!("{task}; {reason}"))));
+    all.extend(arriving.map(|PlannedMigration { task, reason, .. }| ("Incoming", format!("{task}; {reason}"))));
     let mut tasks: Vec<&Task> =
         state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
     tasks.sort_by_cached_key(|task| Reverse(planner.room.demand(task).cpu[0].to_bits()));
@@ -97,7 +98,7 @@ pub fn explain_node(state: &State, loads: &Loads, node: &Node, now_ms: u64) -> V
     all
 }
 
-/// How the task came to its node, and its last migration that failed since.
+/// Returns the event that put a task on its node, and any later preemptions and the latest aborted migration.
 fn past<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> + use<'a> {
     let (object, mut found) = (format!("task/{}", task.id), Vec::new());
     for event in
@@ -110,7 +111,7 @@ fn past<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> 
             "Placed" => found.push((
                 "Placed",
                 format!(
-                    "{}: of the nodes that could take it, the best by rules, spread and load",
+                    "{}: the best feasible node by placement rules, spread and load",
                     event.message
                 ),
             )),
@@ -124,32 +125,32 @@ fn past<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> 
 }
 
 fn describe(planner: &Planner<'_>, load: Option<&NodeLoad>) -> String {
-    let Some(load) = load else { return "no recent usage".into() };
+    let Some(load) = load else { return "no recent metrics".into() };
     let (cpu, memory) = (percent(load.cpu_share()), percent(load.memory_share()));
     let usual = percent(load.demand.mean_cores() / load.cores);
     let (cost, least) = (cores(load.cost()), cores(planner.least_price(load.cores)));
     format!(
-        "CPU demand {cpu} (usually {usual}), memory {memory}; contention {cost}, and the cheapest migration costs {least}"
+        "CPU demand {cpu} (average {usual}), memory {memory}; contention cost {cost}, minimum migration cost {least}"
     )
 }
 
 fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explanation {
     if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
-        return ("Migrates", format!("to {} ({}); {}", migration.target, migration.id, migration.reason));
+        return ("Migrating", format!("to {} ({}); {}", migration.target, migration.id, migration.reason));
     }
     if let Some(PlannedMigration { target, reason, .. }) =
         planner.plan.migrations.iter().find(|one| one.task == task.id)
     {
         return (
-            "Should go",
-            format!("to {target}, frozen for about {} ms; {reason}", expected_freeze_ms(task)),
+            "Planned",
+            format!("migration to {target} (expected freeze time {} ms); {reason}", expected_freeze_ms(task)),
         );
     }
     let why = match (check_own(planner, task, node), planner.movable(task)) {
         (Err(broken), _) => {
             let why =
-                evict(&mut planner.clone(), task, "").err().unwrap_or_else(|| "it waits for its turn".into());
-            format!("{} doesn't suit it ({broken}), but {why}", node.name)
+                evict(&mut planner.clone(), task, "").err().unwrap_or_else(|| "its migration is deferred to a later round".into());
+            format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
         }
         (Ok(()), Err(why)) => why,
         (Ok(()), Ok(constraints)) => why_no_relief(planner, task, &constraints, node),
@@ -157,7 +158,7 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
     ("Stays", why)
 }
 
-/// What the plan does for a task without a node.
+/// Describes the planned migrations and preemptions that would make a pending task fit.
 fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
     let mention = format!("capacity: {} ", task.id);
     let migrations = planner.plan.migrations.iter().filter(|planned| planned.reason.starts_with(&mention));
@@ -166,22 +167,22 @@ fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
     let stops =
         preemptions.flat_map(|preemption| &preemption.victims).map(|victim| format!("{victim} is preempted"));
     let steps: Vec<String> = migrations.chain(stops).collect();
-    (!steps.is_empty()).then(|| format!("it fits once {}", steps.join(" and ")))
+    (!steps.is_empty()).then(|| format!("the task will fit once {}", steps.join(" and ")))
 }
 
-/// Why the balancer doesn't do what it has found.
+/// Returns a note on how the balancer's mode or quiet hours restrict migrations.
 fn caveat(planner: &Planner<'_>) -> Option<Explanation> {
     let mode = planner.state.balancer().mode;
     match (mode.migrates(), planner.is_quiet) {
         (false, _) => {
-            Some(("Balancer", format!("the mode is `{mode}`: only `clusterctl rebalance` starts migrations")))
+            Some(("Balancer", format!("mode is `{mode}`: only `clusterctl rebalance` starts migrations")))
         }
         (true, true) => {
-            Some(("Balancer", "quiet hours: CPU contention and spread cause no migrations now".into()))
+            Some(("Balancer", "quiet hours: no migrations for CPU contention or spread".into()))
         }
         (true, false) => (mode == BalancerMode::Consolidate).then(|| {
-            let text = "consolidation empties a node once all of its tasks may migrate and have been measured for 5 min, \
-                if the other nodes could carry everything even without their largest";
+            let text = "consolidation empties a node once all its tasks can migrate and have 5 min of metrics, \
+            if the other nodes could run everything even after losing the largest of them";
             ("Balancer", text.into())
         }),
     }

@@ -1,4 +1,5 @@
-//! What all parts of a plan share: which tasks may migrate, where to, at what price, and how much work a part may do.
+//! State shared by all balancer passes: which tasks may migrate, to which nodes, at what price, and each
+//! pass's search budget.
 
 use super::{BalancePlan, MIGRATIONS_MAX, Trigger};
 use crate::command::PlannedMigration;
@@ -14,46 +15,51 @@ use dray_model::spec::{MigrationMode, MigrationOverrides};
 use dray_model::{MigrationPhase, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many migrations a node takes part in, planned or under way, before the balancer looks at what they did.
+/// Maximum number of planned or in-progress migrations per node. The balancer waits to see their effect
+/// before it plans more.
 const TURNS_PER_NODE: u32 = 4;
-/// How many nodes one part of a plan may examine. It bounds the time of a round in a large cluster.
+/// Number of nodes that one pass may examine. Bounds the duration of a round in a large cluster.
 pub(super) const EFFORT: usize = 15_000;
-/// How many tasks a user is told about that stay.
+/// Maximum number of blocked tasks reported to the user.
 const BLOCKED_MAX: usize = 10;
 
-/// A migration has to pay for itself within this time.
+/// Payback period: a migration's benefit must exceed its price within this time.
 const PAYBACK_S: f32 = 600.0;
-/// The price of any migration, in core-seconds, and what each second of freeze and each GiB adds to it.
+/// Base price of a migration, in core-seconds. The next two constants add to it per second of freeze time and
+/// per GiB of memory.
 const FIXED_PRICE: f32 = 34.0;
 const PRICE_PER_FROZEN_S: f32 = 10.0;
 const PRICE_PER_GIB: f32 = 5.0;
-/// On a node with fewer cores the price shrinks with the node. Otherwise no contention there could ever outweigh it.
+/// Core count below which the migration price scales down with node size. Otherwise contention on a small
+/// node could never outweigh the price.
 const FULL_PRICE_CORES: f32 = 4.0;
-/// The freeze time of a task that has never migrated.
+/// Freeze time assumed for a task that has never migrated.
 const USUAL_FREEZE_MS: u64 = 100;
-/// A task that has had so many migrations lately stays, whatever the reason. It bounds what flapping labels or a lying node can cause.
+/// Number of recent migrations at which the balancer stops migrating a task for any reason. Bounds the churn
+/// from flapping labels or a malicious node.
 const RECENT_MAX: f32 = 6.0;
 
-/// How long a task will be frozen, going by its last migration.
+/// Estimates a task's freeze time from its last migration.
 pub fn expected_freeze_ms(task: &Task) -> u64 {
     Some(task.migration_record.freeze_ms).filter(|ms| *ms > 0).unwrap_or(USUAL_FREEZE_MS)
 }
 
-/// A plan in the making.
+/// Builder for a [`BalancePlan`], passed through all balancer passes.
 #[derive(Clone)]
 pub(super) struct Planner<'a> {
     pub(super) state: &'a State,
     pub(super) room: Room<'a>,
     pub(super) spares: Spares<'a>,
     pub(super) now_ms: u64,
-    /// Whether it is the quiet hours.
+    /// Whether the balancer's quiet hours are in effect.
     pub(super) is_quiet: bool,
-    /// Whether tasks will be preempted unless this plan migrates some. Then what only puts a migration off doesn't count.
+    /// Whether tasks will be preempted unless this plan migrates some. If so, conditions that merely defer a
+    /// migration are ignored.
     pub(super) is_last_resort: bool,
-    /// How many more nodes the present part may examine.
+    /// Number of nodes that the current pass may still examine.
     pub(super) effort: usize,
     pub(super) plan: BalancePlan,
-    /// The tasks that the plan migrates or stops.
+    /// Tasks that the plan migrates or preempts.
     pub(super) touched: BTreeSet<&'a TaskId>,
     trigger: Trigger,
     migrations_left: u32,
@@ -96,13 +102,14 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Runs one part, with an effort of its own.
+    /// Runs one pass with a fresh search budget.
     pub(super) fn run(&mut self, part: fn(&mut Planner<'a>)) {
         self.effort = EFFORT;
         part(self);
     }
 
-    /// Tries something out on a clone, and keeps the clone if it succeeds. The effort is spent either way.
+    /// Runs `action` on a clone of the planner and keeps the clone on success. The search budget is spent
+    /// either way.
     pub(super) fn attempt(&mut self, action: impl FnOnce(&mut Planner<'a>) -> bool) -> bool {
         let mut trial = self.clone();
         let succeeded = action(&mut trial);
@@ -118,12 +125,12 @@ impl<'a> Planner<'a> {
         BalancePlan { loads: self.room.into_shifted(), ..self.plan }
     }
 
-    /// Whether the plan's migrations won't be started.
+    /// Whether the plan's migrations are only suggestions and won't be started.
     pub(super) fn only_suggests(&self) -> bool {
         self.trigger == Trigger::Automatic && !self.state.balancer().mode.migrates()
     }
 
-    /// Whether the present part has to stop.
+    /// Whether the current pass has run out of search budget or migrations.
     pub(super) fn is_done(&self) -> bool {
         self.effort == 0 || self.migrations_left == 0
     }
@@ -132,7 +139,8 @@ impl<'a> Planner<'a> {
         self.effort = self.effort.saturating_sub(effort);
     }
 
-    /// Starts a long list at another place in each round, so that what exhausts the effort doesn't hide the rest for ever.
+    /// Rotates a list longer than `short` by a different offset in each round, so that items that exhaust the
+    /// search budget don't starve the rest.
     pub(super) fn rotated<T>(&self, mut items: Vec<T>, short: usize) -> Vec<T> {
         if items.len() > short {
             let start = (self.now_ms.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % items.len() as u64;
@@ -141,20 +149,21 @@ impl<'a> Planner<'a> {
         items
     }
 
-    /// Whether a node may take part in one more migration. A user's plan is complete instead, and its migrations queue.
+    /// Whether a node is below its migration limit. User-triggered plans have no per-node limit; their
+    /// migrations are queued instead.
     pub(super) fn has_turn(&self, node: &NodeName) -> bool {
         self.trigger != Trigger::Automatic || self.turns.get(node).is_none_or(|turns| *turns < TURNS_PER_NODE)
     }
 
-    /// Whether a node's usage is known, or needn't be.
+    /// Whether the plan may involve a node. Automatic plans require recent metrics from the node.
     pub(super) fn may_use(&self, node: &NodeName) -> bool {
         self.trigger != Trigger::Automatic || self.room.load(node).is_some()
     }
 
-    /// What a task needs of a target, if the balancer may migrate it.
+    /// Checks that the balancer may migrate a task, and returns the constraints on its target node.
     ///
     /// # Errors
-    /// Why the balancer leaves it alone, for people.
+    /// A user-facing reason why the balancer won't migrate the task.
     pub(super) fn movable(&mut self, task: &'a Task) -> Result<Constraints, String> {
         self.check_settled(task)?;
         let overrides = MigrationOverrides::default();
@@ -163,20 +172,20 @@ impl<'a> Planner<'a> {
             constraints_to_move(&self.room, wish).map_err(|why| why.to_string())?;
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
         if !policy.automatic {
-            Err("its workload says `migration: {automatic: false}`".into())
+            Err("its workload sets `migration: {automatic: false}`".into())
         } else if policy.mode == MigrationMode::StopCopy || source.about.capabilities.engines.is_empty() {
-            Err("it would be frozen for all of the copying; `clusterctl migrate` moves it all the same"
+            Err("it would be frozen for the whole transfer (no pre-copy); use `clusterctl migrate` to migrate it anyway"
                 .into())
         } else if source.draining {
-            Err(format!("the drain of {} takes care of it", source.name))
+            Err(format!("the drain of {} is responsible for migrating it", source.name))
         } else if source.silent || !self.may_use(&source.name) {
-            Err(format!("{} has reported no recent usage", source.name))
+            Err(format!("{} has reported no recent metrics", source.name))
         } else if let Some(follower) = self.follower(task, &source.name) {
             Err(format!(
                 "{follower} must run with it (`affinity.with`); migrate both with `clusterctl migrate --group`"
             ))
         } else if constraints.counts_held_task(&self.room) {
-            Err("a pending task that its rules depend on is placed first".into())
+            Err("its placement rules depend on a pending task, which must be placed first".into())
         } else if !self.spares.allows(task) {
             Err("its workload's disruption budget (`disruptionBudget`) is used up".into())
         } else {
@@ -188,24 +197,25 @@ impl<'a> Planner<'a> {
         let is_current = |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
         let (record, now_ms) = (task.migration_record, self.now_ms);
         if self.touched.contains(&task.id) {
-            Err("it is part of this plan".into())
+            Err("this plan already migrates or preempts it".into())
         } else if self.is_last_resort && record.urgent_retry_ms().is_some() {
             Ok(())
         } else if !self.state.workload(&task.id.workload).is_some_and(is_current) {
-            Err("a rolling update of its workload is under way".into())
+            Err("a rolling update of its workload is in progress".into())
         } else if record.backoff_ms(now_ms) > 0 {
             Err(format!(
-                "its last migration was aborted; the next try is in {} min",
+                "its last migration was aborted; retrying in {} min",
                 record.backoff_ms(now_ms).div_ceil(60_000)
             ))
         } else if record.recent(now_ms) >= RECENT_MAX {
-            Err("it has migrated too often lately".into())
+            Err("it has migrated too often recently".into())
         } else {
             Ok(())
         }
     }
 
-    /// A workload whose `with` rule would break if this task left its node. A task that must itself follow its own rules may leave.
+    /// Returns a workload whose `affinity.with` rule would break if `task` left its node. `None` if the node
+    /// violates the task's own rules, which take precedence.
     fn follower(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
         let name = &task.id.workload;
         let follows = |other: &&WorkloadName| {
@@ -218,7 +228,8 @@ impl<'a> Planner<'a> {
             .filter(|_| is_last && !super::rules::is_misplaced(self.state, task))
     }
 
-    /// Whether the balancer may migrate a task to a node that is ranked for it, or has passed [`Constraints::check`].
+    /// Whether the balancer may use `target` for a task. The node must already have been ranked or have
+    /// passed [`Constraints::check`].
     pub(super) fn accepts(&self, constraints: &Constraints, target: &Node) -> bool {
         let precopies = |source| best_engine(source, &target.about.capabilities) != Engine::None;
         self.may_use(&target.name)
@@ -231,7 +242,8 @@ impl<'a> Planner<'a> {
         Ranking::new(&self.room, constraints)
     }
 
-    /// The price of migrating a task, in the unit of a node's cost.
+    /// Returns the price of migrating a task, in the same unit as
+    /// [`NodeLoad::cost`](crate::load::NodeLoad::cost).
     pub(super) fn price(&self, task: &Task, source_cores: f32) -> f32 {
         let (demand, frozen_s) = (self.room.demand(task), expected_freeze_ms(task) as f32 / 1000.0);
         let effort = FIXED_PRICE
@@ -241,7 +253,8 @@ impl<'a> Planner<'a> {
         once * task.migration_record.recent(self.now_ms).exp2()
     }
 
-    /// The price of the cheapest migration from a node. A cost below it counts as no contention.
+    /// Returns the price of the cheapest possible migration from a node. A node whose cost is lower counts as
+    /// uncontended.
     pub(super) fn least_price(&self, cores: f32) -> f32 {
         self.scaled(FIXED_PRICE, cores)
     }
@@ -266,7 +279,7 @@ impl<'a> Planner<'a> {
         true
     }
 
-    /// Tells a user why a task stays although it would be better off elsewhere.
+    /// Records, for the user, why a task that would benefit from a migration can't migrate.
     pub(super) fn block(&mut self, task: &Task, reason: impl FnOnce(&mut Self) -> String) {
         let blocked = &self.plan.blocked;
         let is_wanted = self.trigger != Trigger::Automatic && blocked.len() < BLOCKED_MAX;
@@ -277,7 +290,8 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// The nodes that have lately failed to prepare for two tasks. An empty node that can't take any would otherwise stay the best target.
+/// Returns the nodes that recently failed to prepare migrations for at least two tasks. Otherwise an empty
+/// but broken node would remain the best target.
 fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
     const LATELY_MS: u64 = 600_000;
     let mut failures = BTreeMap::<_, BTreeSet<_>>::new();

@@ -1,4 +1,5 @@
-//! Relieves contention: the best migration away from the costliest node, again and again, while one gains more than its price.
+//! Relieves contention: repeatedly plans the best migration off the node with the highest cost, as long as
+//! the gain exceeds the migration's price.
 
 use super::planner::Planner;
 use crate::load::{Demand, NodeLoad};
@@ -9,19 +10,20 @@ use dray_model::{CpuMillis, Node, Task};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// How many tasks of a node are compared, and with how many of the least loaded nodes at a time.
+/// Number of a node's tasks considered for migration. Each is compared against [`TARGETS`] nodes at a time,
+/// least loaded first.
 const CANDIDATES: usize = 12;
 const TARGETS: usize = 16;
-/// How far down the list of targets the search goes when rules or reservations exclude the first ones.
+/// Maximum number of target nodes searched when rules or reservations exclude the first ones.
 const TARGETS_MAX: usize = 512;
-/// A task isn't judged by its first seconds: starting costs CPU.
+/// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates CPU usage.
 const MEASURED_MIN_MS: u64 = 30_000;
 
-/// A task whose departure would lower its node's cost by more than its price.
+/// A task whose migration would lower its node's cost by more than the migration's price.
 struct Candidate<'a> {
     task: &'a Task,
     demand: Demand,
-    /// By how much more.
+    /// Cost reduction on the source node, minus the migration's price.
     relief: f32,
     constraints: Constraints,
 }
@@ -39,7 +41,7 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
     relieve_onto(planner, &sources, &targets);
 }
 
-/// The nodes whose cost a migration could be worth.
+/// Returns up to 64 nodes whose contention could justify a migration, those short of memory first.
 pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
     let is_contended = |load: &NodeLoad| match planner.is_quiet {
         true => load.is_short_of_memory(),
@@ -53,9 +55,9 @@ pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
     nodes
 }
 
-/// Returns what the planned migrations gain beyond their prices.
+/// Plans migrations from `sources` to `targets`, and returns their total gain net of their prices.
 pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], targets: &[&'a Node]) -> f32 {
-    // Costs are never negative, so their bits are in the same order.
+    // Costs are never negative, so their bit patterns sort like their values.
     let entry = |planner: &Planner<'_>, at: usize| {
         (planner.room.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
     };
@@ -96,7 +98,7 @@ fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a 
     None
 }
 
-/// The movable tasks whose departure would help most.
+/// Returns the migratable tasks whose departure would lower the node's cost the most.
 fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> Vec<Candidate<'a>> {
     let relief = |task: &'a Task| {
         let measured = planner.room.loads().task(&task.id)?;
@@ -107,7 +109,7 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
     let staying = planner.state.tasks_on(&source.name).filter(|task| !planner.touched.contains(&task.id));
     let mut helping: Vec<_> = staying.filter_map(relief).collect();
     helping.sort_by(|one, other| other.0.total_cmp(&one.0));
-    // The smallest helpers fit where the largest don't: take from both ends.
+    // Small tasks fit where large ones don't, so take from both ends of the list.
     let ends = (0..helping.len())
         .map(|nth| if nth < CANDIDATES { nth } else { helping.len() - 1 - (nth - CANDIDATES) });
     let movable = |at: usize| {
@@ -118,7 +120,7 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
     ends.filter_map(movable).take(CANDIDATES + 4).collect()
 }
 
-/// The migrations that gain more than their price, the best first.
+/// Returns the (gain, task, target) combinations whose gain exceeds the migration's price, best first.
 fn gainful_pairs<'a, 'c>(
     planner: &Planner<'a>,
     source: &NodeLoad,
@@ -134,19 +136,22 @@ fn gainful_pairs<'a, 'c>(
             candidates.iter().map(|one| (one.relief - load.added_cost(&one.demand, source), one, target));
         pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
     }
-    // Below the knee all targets gain the same. The emptiest has most left if the task wants more than it seems to.
+    // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's demand is
+    // underestimated.
     pairs.sort_by_cached_key(|(gain, _, target)| {
         (Reverse(gain.to_bits()), planner.room.load(&target.name).map(NodeLoad::permille))
     });
     pairs
 }
 
-/// A saturated node's tasks may want any amount, whatever its history says. Only a shortage of memory is worse than that.
+/// Whether `target` may take load from `source`. A saturated node's real demand is unknown, so it is used
+/// only to relieve a memory shortage.
 fn takes_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
-/// Rules and spread rank above load, unless the kernel is about to kill.
+/// Whether a candidate may migrate to `target`. Placement rules and spread outrank load, unless the source
+/// risks an OOM kill.
 fn admits(
     planner: &Planner<'_>,
     one: &Candidate<'_>,
@@ -154,7 +159,8 @@ fn admits(
     target: &Node,
 ) -> bool {
     let (room, constraints) = (&planner.room, &one.constraints);
-    // Relief of CPU causes no shortage of memory, whose relief could break a rule, and so on in a circle.
+    // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the balancer
+    // would cycle.
     let causes_shortage =
         room.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
     (load.is_short_of_memory()
@@ -175,23 +181,23 @@ fn reason(
     if without_memory.cost() < load.cost() / 2.0 {
         let (here, there, used) =
             (percent(load.memory_share()), percent(target_load.memory_share()), mebibytes(task.memory_bytes));
-        return format!("memory: {source} is heading for {here}, {target} for {there}, the task for {used}");
+        return format!("memory: {source} is projected at {here}, {target} at {there}, the task at {used}");
     }
-    // The newest sample in which the node was fullest.
+    // Find the most recent sample with the highest CPU demand.
     let peak =
         (0..load.demand.cpu.len()).rev().max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
     let (at, tense) =
         if load.present_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
     let share = |load: &NodeLoad| percent(load.demand.cpu[at] / load.cores);
     format!(
-        "CPU: {source} {tense} {}, {target} at {}, the task wants {}",
+        "CPU: {source} {tense} {}, {target} at {}, the task needs {}",
         share(load),
         share(target_load),
         cores(task.cpu[at])
     )
 }
 
-/// Why a movable task isn't migrated to relieve its node, with the numbers.
+/// Explains, with the costs involved, why a migratable task isn't migrated to relieve its node.
 pub(super) fn why_no_relief(
     planner: &mut Planner<'_>,
     task: &Task,
@@ -200,23 +206,23 @@ pub(super) fn why_no_relief(
 ) -> String {
     let (name, demand) = (&source.name, &constraints.demand);
     let Some(load) = planner.room.load(name).copied() else {
-        return format!("{name} has reported no recent usage");
+        return format!("{name} has reported no recent metrics");
     };
     let (relief, price) = (load.cost() - load.without(demand).cost(), planner.price(task, load.cores));
     if load.cost() <= planner.least_price(load.cores) {
         let when = if planner.room.loads().nodes.get(name) == Some(&load) {
             ""
         } else {
-            " once the planned ones are done"
+            " after the planned migrations"
         };
-        return format!("{name} has no contention that is worth a migration{when}");
+        return format!("{name} has too little contention to justify a migration{when}");
     }
     if planner.is_quiet && !load.is_short_of_memory() {
-        return "it is the quiet hours".into();
+        return "the balancer's quiet hours are in effect".into();
     }
     if relief <= price {
         return format!(
-            "leaving would lower the contention on {name} by {}, and its migration costs {}",
+            "migrating would lower contention on {name} by only {}, and the migration costs {}",
             cores(relief),
             cores(price)
         );
@@ -226,25 +232,25 @@ pub(super) fn why_no_relief(
         |node: &Node| planner.room.load(&node.name).map(|target| (target.added_cost(demand, &load), *target));
     let known = ranking.nodes().filter_map(|node| Some((node, added(node)?)));
     let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0)) else {
-        return format!("no other node with recent usage can take it: {}", ranking.tally());
+        return format!("no other node with recent metrics can run it: {}", ranking.tally());
     };
     let (fit, target) = (|node| constraints.fit(&planner.room, node).above_load(), &best.name);
     if !takes_load(&best_load, &load) {
-        format!("the best other node, {target}, is saturated too")
+        format!("the best target node, {target}, is also saturated")
     } else if relief - added <= price {
         format!(
-            "leaving would lower the contention on {name} by {}, but raise it on {target}, the best other node, by {}; the migration costs {}",
+            "migrating would lower contention on {name} by {}, but raise it on {target}, the best target node, by {}; the migration costs {}",
             cores(relief),
             cores(added),
             cores(price)
         )
     } else if fit(best) > fit(source) {
         format!(
-            "{target} has capacity, but its workload would be spread worse there, or miss a preferred node"
+            "{target} has capacity, but migrating there would worsen the workload's spread or node affinity"
         )
     } else {
         format!(
-            "{target} has capacity; the task migrates once it has been measured for long enough and it is the nodes' turn"
+            "{target} has capacity; the task will migrate once it has enough metrics and both nodes are below their migration limit"
         )
     }
 }

@@ -1,4 +1,4 @@
-//! One leader's balancing, round after round: turns plans into commands, as the mode allows.
+//! The leader's periodic balancing rounds: turns each plan into commands, according to the balancer mode.
 
 use super::autoscale::Autoscaler;
 use super::{Trigger, balance};
@@ -10,12 +10,12 @@ use dray_model::balancer::BalancerMode;
 use dray_model::usage::REPORT_INTERVAL_MS;
 use std::collections::BTreeMap;
 
-/// A new leader does nothing for this long, so that all nodes have reported.
+/// How long a new leader waits before balancing, so that all nodes have reported metrics.
 const ELECTION_PAUSE_MS: u64 = 2 * REPORT_INTERVAL_MS;
-/// A task gets at most one suggestion in this time.
+/// Minimum interval between migration suggestions for the same task.
 const SUGGESTION_PAUSE_MS: u64 = 600_000;
 
-/// What a leader remembers between rounds.
+/// Balancer state that the leader keeps in memory between rounds.
 #[derive(Debug, Clone)]
 pub struct Balancer {
     elected_ms: u64,
@@ -25,12 +25,13 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// For a leader that has just been elected.
+    /// Creates the balancer of a leader elected at `elected_ms`.
     pub fn new(elected_ms: u64) -> Balancer {
         Balancer { elected_ms, autoscaler: Autoscaler::default(), suggested: BTreeMap::new() }
     }
 
-    /// The commands of one round. Autoscaling and preemption don't depend on the mode.
+    /// Runs one balancing round and returns the commands to propose. Autoscaling and preemption run in every
+    /// mode.
     pub fn round(&mut self, state: &State, loads: &Loads, now_ms: u64) -> Vec<Op> {
         if now_ms < self.elected_ms.saturating_add(ELECTION_PAUSE_MS) {
             return Vec::new();

@@ -1,4 +1,5 @@
-//! Keeps placement rules true while tasks run. Labels, taints, nodes and other tasks change; a migration restores the rule.
+//! Enforces placement rules for running tasks. When a change to labels, taints, nodes or other tasks violates
+//! a rule, a migration restores it.
 
 use super::planner::Planner;
 use crate::load::KNEE;
@@ -11,7 +12,7 @@ use dray_model::{Node, Task, TaskPhase, Template, Workload, WorkloadName};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// A task that has had more migrations lately isn't moved for a soft rule.
+/// Number of recent migrations at which a task is no longer migrated for a soft rule.
 const RECENT_MAX: f32 = 2.5;
 
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
@@ -25,7 +26,7 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
             || topology_spread.iter().any(|rule| rule.strict)
     };
     let mut workloads = planner.rotated(migratable(state).filter(has_rules).collect(), 8);
-    // Of two tasks that must part, the less important one leaves.
+    // When two tasks must be separated, the one with the lower priority migrates.
     workloads.sort_by_key(|workload| workload.spec.priority);
     for workload in workloads {
         let template = &workload.spec.template;
@@ -57,7 +58,7 @@ fn running<'a>(
     tasks.filter_map(|task| Some((task, state.node(task.node.as_ref()?).filter(|node| !node.draining)?)))
 }
 
-/// Whether a task's node has the wrong labels or taints for it.
+/// Whether a task's node violates its node selector, required node affinity or tolerations.
 pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
     let found = task
         .node
@@ -74,7 +75,7 @@ pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
     })
 }
 
-/// Whether a task's node meets its hard rules.
+/// Checks that a task's current node meets its hard placement rules.
 pub(super) fn check_own(planner: &mut Planner<'_>, task: &Task, node: &Node) -> Result<(), Obstacle> {
     let Some(template) = planner.state.template(&task.id.workload, task.revision) else { return Ok(()) };
     let needs = Needs { away_from: task.node.clone(), ..Needs::of_template(template) };
@@ -83,24 +84,25 @@ pub(super) fn check_own(planner: &mut Planner<'_>, task: &Task, node: &Node) -> 
     constraints.check_own(&planner.room, node)
 }
 
-/// Migrates a task away from a node that breaks its rule. If it can't leave a task that it must avoid, that one leaves.
+/// Migrates a task off a node that violates its rules. If anti-affinity is violated and the task can't
+/// migrate, migrates the conflicting tasks instead.
 fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken: &Obstacle) {
     if !planner.has_turn(&node.name) {
         return;
     }
-    let reason = format!("placement rule: {} no longer suits the task: {broken}", node.name);
+    let reason = format!("placement rule: {} no longer meets the task's rules: {broken}", node.name);
     let Err(why) = evict(planner, task, &reason) else { return };
-    planner.block(task, |_| format!("{} doesn't suit it ({broken}), but {why}", node.name));
+    planner.block(task, |_| format!("{} violates the task's placement rules ({broken}), but {why}", node.name));
     if let Obstacle::AntiAffinity { workload } = broken {
         let reason = format!(
-            "placement rule: {} can't leave {}, and must stay away from {workload}",
+            "placement rule: {} can't migrate off {} and has anti-affinity with {workload}",
             task.id, node.name
         );
         let avoided = planner
             .state
             .tasks_on(&node.name)
             .filter(|other| other.id.workload == *workload && other.id != task.id);
-        // What can't leave either stays; the user has been told above.
+        // Ignore conflicting tasks that can't migrate either; the violation was reported above.
         avoided.for_each(|other| drop(evict(planner, other, &reason)));
     }
 }
@@ -108,16 +110,17 @@ fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken
 /// Migrates a task to the best other node.
 ///
 /// # Errors
-/// Why it stays, for people.
+/// A user-facing reason why the task can't migrate.
 pub(super) fn evict<'a>(planner: &mut Planner<'a>, task: &'a Task, reason: &str) -> Result<(), String> {
     let constraints = planner.movable(task)?;
     let ranking = planner.rank(constraints);
     let target = ranking.nodes().find(|node| planner.accepts(&ranking.constraints, node));
-    let target = target.ok_or_else(|| format!("no other node can take it: {}", ranking.tally()))?;
-    planner.migrate(task, &target.name, reason.into()).then_some(()).ok_or_else(|| "the plan is full".into())
+    let target = target.ok_or_else(|| format!("no other node can run it: {}", ranking.tally()))?;
+    planner.migrate(task, &target.name, reason.into()).then_some(()).ok_or_else(|| "the plan has reached its migration limit".into())
 }
 
-/// Brings tasks to preferred nodes, and evens out their spread. This is how a new node gets work in a cluster without contention.
+/// Migrates tasks to preferred nodes and improves their spread. This is how a new node receives tasks in a
+/// cluster without contention.
 pub(super) fn improve_soft_rules(planner: &mut Planner<'_>) {
     let state = planner.state;
     let counts = state.nodes().keys().flat_map(|node| &state.usage(node).workloads);
@@ -134,7 +137,8 @@ fn has_soft_rules(template: &Template) -> bool {
     template.affinity.preferred().next().is_some() || !template.topology_spread.is_empty()
 }
 
-/// Plans one migration for a workload, trying its worst placed tasks first. Returns whether there is one.
+/// Plans one migration for a workload, trying its worst-placed tasks first. Returns whether a migration was
+/// planned.
 fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
     let is_calm = |task: &Task| {
@@ -164,7 +168,8 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     })
 }
 
-/// The user's rules rank above load. Plain spread over the nodes doesn't: it brings no task to a node with contention.
+/// Finds a node that meets the task's soft rules better. User-defined rules outrank load, but the default
+/// spread across nodes never selects a contended node.
 fn better_node<'a>(planner: &Planner<'a>, ranking: &Ranking<'a>, here: Fit) -> Option<(&'a Node, Fit)> {
     let (room, constraints) = (&planner.room, &ranking.constraints);
     let consolidates = planner.state.balancer().mode == BalancerMode::Consolidate;
@@ -178,7 +183,7 @@ fn better_node<'a>(planner: &Planner<'a>, ranking: &Ranking<'a>, here: Fit) -> O
         let is_wanted = !consolidates || (there.siblings == 0 && room.is_in_use(&node.name));
         let meets_rules_better = Fit { siblings: here.siblings, ..*there } < here;
         *there < here
-            // Well below a shortage, whose relief would break the rule again.
+            // Stay well below a memory shortage, because relieving one would break the rule again.
             && after.is_none_or(|load| load.memory_share() <= KNEE)
             && (meets_rules_better || (is_calm && is_wanted))
     };

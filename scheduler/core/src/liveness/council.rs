@@ -6,8 +6,8 @@ use dray_model::ids::NodeName;
 use dray_model::{Liveness, Node};
 use std::collections::BTreeSet;
 
-/// The council that there should be: who is in the present one stays, and others join by chance, though the same for
-/// everybody who looks. Nothing if the present council is as good.
+/// Proposes a new witness set, or `None` if the current one is as good. Healthy members stay, and vacancies
+/// are filled in a deterministic pseudo-random order.
 pub(crate) fn better(state: &State) -> Option<BTreeSet<NodeName>> {
     let councils = state.councils();
     let is_fit = |node: &Node| node.liveness == Liveness::Ready && !node.deleting;
@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn small_clusters_are_their_own_council_and_large_ones_choose() {
         let mut state = testing::cluster(3);
-        assert_eq!(better(&state), None, "all three");
+        assert_eq!(better(&state), None, "all three nodes are already witnesses");
         for number in 4..=40 {
             testing::join(&mut state, number);
         }

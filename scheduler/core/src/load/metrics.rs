@@ -1,6 +1,8 @@
-//! What the leader has heard of the nodes' usage. It stays in memory; a new leader gets it back from the agents.
+//! Resource usage that nodes report to the leader. It is kept only in memory; a new leader recovers it from
+//! the agents.
 //!
-//! Nodes aren't trusted: a report counts only for the node's own tasks, and only up to the node's capacity.
+//! Nodes aren't trusted: a report counts only for the node's own tasks, and is clamped to the node's
+//! capacity.
 
 use super::{Demand, Loads, NodeLoad, TaskLoad};
 use crate::state::State;
@@ -9,20 +11,20 @@ use dray_model::usage::{History, NodeUsage, REPORT_INTERVAL_MS, TaskUsage, Usage
 use dray_model::{Node, Task, TaskPhase};
 use std::collections::BTreeMap;
 
-/// A node whose last report is older than this takes no part in balancing.
+/// Age at which a node's last report is stale, which excludes the node from balancing.
 const STALE_MS: u64 = 3 * REPORT_INTERVAL_MS;
-/// Reports that follow each other more closely are dropped.
+/// Minimum interval between a node's reports. More frequent reports are dropped.
 const REPORT_GAP_MS: u64 = 1_000;
 /// How far ahead memory growth is extrapolated: about the time that a decision and a migration take.
 const LOOKAHEAD_S: f32 = 30.0;
-/// The most that extrapolation adds, as a share of the node's memory.
+/// Cap on extrapolated memory growth, as a fraction of the node's memory.
 const GROWTH_MAX: f32 = 0.25;
 
-/// The usage of all nodes and tasks.
+/// The leader's in-memory store of resource usage for all nodes and tasks.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     nodes: BTreeMap<NodeName, LastReport>,
-    /// Each with the node that has reported it last.
+    /// Each task's usage history, with the node that last reported it.
     tasks: BTreeMap<TaskId, (NodeName, History)>,
 }
 
@@ -35,8 +37,8 @@ struct LastReport {
 }
 
 impl Metrics {
-    /// Takes in a node's report, and what its agent remembers from before. Returns the histories of the tasks that have
-    /// migrated there, which the agent is to keep from now on.
+    /// Records a node's usage report, along with the histories that its agent has kept. Returns the histories
+    /// of tasks that have migrated to the node, for its agent to keep from now on.
     pub fn record(
         &mut self,
         state: &State,
@@ -72,20 +74,21 @@ impl Metrics {
         arrived
     }
 
-    /// Forgets tasks and nodes that the cluster no longer has.
+    /// Drops the metrics of tasks and nodes that no longer exist.
     pub fn prune(&mut self, state: &State) {
         self.nodes.retain(|name, _| state.node(name).is_some());
         self.tasks.retain(|id, _| state.task(id).is_some());
     }
 
-    /// The histories of a node's running tasks, and of its other processes. `None` if its last report is stale.
+    /// Returns the usage histories of a node's running tasks and of its non-task processes. `None` if the
+    /// node's last report is stale.
     pub fn of_node(&self, state: &State, node: &NodeName, now_ms: u64) -> Option<UsageHistories> {
         let other = Some(self.recent(node, now_ms)?.other.clone());
         let tasks = self.tasks_on(state, node, now_ms).map(|(task, history)| (task.clone(), history.clone()));
         Some(UsageHistories { tasks: tasks.collect(), other })
     }
 
-    /// The histories of a node's running tasks. There are none if its last report is stale.
+    /// Returns the usage histories of a node's running tasks. Empty if the node's last report is stale.
     pub fn tasks_on<'a>(
         &'a self,
         state: &'a State,
@@ -96,12 +99,12 @@ impl Metrics {
         tasks.filter(|task| runs(task)).filter_map(|task| Some((&task.id, &self.tasks.get(&task.id)?.1)))
     }
 
-    /// What everything on a node uses. `None` if its last report is stale.
+    /// Returns a node's total usage. `None` if the node's last report is stale.
     pub fn total(&self, node: &NodeName, now_ms: u64) -> Option<TaskUsage> {
         self.recent(node, now_ms).map(|last| last.total)
     }
 
-    /// The load of the cluster.
+    /// Computes the current load of all nodes and tasks.
     pub fn loads(&self, state: &State, now_ms: u64) -> Loads {
         let node_load = |node: &Node| {
             let last =
@@ -117,10 +120,10 @@ impl Metrics {
         let mut nodes: BTreeMap<_, _> = state.nodes().values().filter_map(node_load).collect();
         #[expect(
             clippy::disallowed_types,
-            reason = "its order isn't used, and it is looked up once per task"
+            reason = "iteration order isn't used, and the map is queried once per task"
         )]
         let mut by_name: std::collections::HashMap<_, _> = nodes.iter_mut().collect();
-        // Both maps are in the order of the ids, so no task has to be looked up.
+        // Both maps are sorted by task ID, so they can be merged without lookups.
         let mut histories = self.tasks.iter().peekable();
         let task_load = |task: &Task| {
             while histories.next_if(|(id, _)| **id < task.id).is_some() {}
@@ -128,7 +131,7 @@ impl Metrics {
             let migration = task.migration.and_then(|id| state.migration(id)).filter(|m| m.is_undecided());
             let node = by_name.get_mut(migration.map(|m| &m.target).or(task.node.as_ref())?)?;
             let mut demand = demand(history, node.memory_bytes, now_ms);
-            // Most tasks hardly grow, and looking the limit up takes time.
+            // Most tasks barely grow, so skip the costly limit lookup for them.
             if demand.memory_bytes > history.last.unreclaimable_bytes as f32 + 0.01 * node.memory_bytes {
                 demand.memory_bytes = demand.memory_bytes.min(memory_limit(state, task).unwrap_or(f32::MAX));
             }
@@ -149,7 +152,8 @@ fn runs(task: &Task) -> bool {
     task.observed.phase == TaskPhase::Running
 }
 
-/// The most that all containers of a task may have together, in bytes.
+/// Returns the sum of the memory limits of a task's containers, in bytes. `None` if any container is
+/// unlimited.
 fn memory_limit(state: &State, task: &Task) -> Option<f32> {
     let containers = &state.template(&task.id.workload, task.revision)?.containers;
     containers.iter().map(|container| Some(container.resources.limits.memory?.0 as f32)).sum()

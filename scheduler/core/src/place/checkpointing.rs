@@ -10,19 +10,16 @@ use dray_model::migration::Terms;
 use dray_model::node::Capabilities;
 use dray_model::{Desired, Liveness, Task, TaskPhase};
 
-/// A checkpoint that can begin now.
+/// Where and how to take a checkpoint that has passed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Begin {
-    /// Where the task runs.
+    /// The node that runs the task.
     pub(crate) node: NodeName,
     /// How it is done.
     pub(crate) terms: Terms,
 }
 
-/// Whether a checkpoint of a task can be taken now, on top of another one or by itself.
-///
-/// # Errors
-/// The first thing that is in the way.
+/// Checks whether a checkpoint of a task can be taken now: incremental on top of `base`, or else full.
 pub(crate) fn check(state: &State, id: &TaskId, base: Option<&CheckpointName>) -> Result<Begin, Refusal> {
     let unknown = || Refusal::UnknownTask { task: id.clone() };
     let task = state.task(id).ok_or_else(unknown)?;
@@ -36,7 +33,7 @@ pub(crate) fn check(state: &State, id: &TaskId, base: Option<&CheckpointName>) -
     Ok(Begin { node: node.clone(), terms })
 }
 
-/// Whether the task can be looked at: it runs, and nothing else is about to happen to it.
+/// Checks that a task is running and not being stopped, paused, migrated or checkpointed. Returns its node.
 pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeName, Refusal> {
     let id = || task.id.clone();
     let Some(node) = &task.node else {
@@ -60,7 +57,7 @@ pub(crate) fn check_task<'a>(state: &State, task: &'a Task) -> Result<&'a NodeNa
     Ok(node)
 }
 
-/// The migration by which some of a task's memory is still on another node.
+/// The post-copy migration whose source still holds some of the task's memory, if any.
 fn lent(state: &State, task: &TaskId) -> Option<dray_model::MigrationId> {
     state.migrations().values().find(|m| m.task == *task && m.lends()).map(|m| m.id)
 }

@@ -1,4 +1,4 @@
-//! Everything that decides whether a node will do for one task, including the rules that depend on where other tasks run.
+//! Node filtering for one task, including the rules that depend on where other tasks run.
 
 use super::room::When;
 use super::{Needs, Room, check_suits, feasible_with};
@@ -10,41 +10,42 @@ use dray_model::placement::{Affinity, TopologySpread};
 use dray_model::{Liveness, MemoryBytes, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One task's needs and rules, resolved against a plan.
+/// One task's requirements and placement rules, resolved against a cluster snapshot.
 #[derive(Debug, Clone)]
 pub(crate) struct Constraints {
     pub(crate) needs: Needs,
     pub(crate) demand: Demand,
     workload: WorkloadName,
-    /// The workloads that it avoids, and those that avoid it.
+    /// Workloads with anti-affinity to or from this task's workload.
     avoided: BTreeSet<WorkloadName>,
-    /// The workloads of `with` that it could join.
+    /// Workloads in the task's `affinity.with` that have a task to co-locate with.
     partners: Vec<WorkloadName>,
-    /// The workloads that name it in `with`.
+    /// Workloads whose `affinity.with` names this task's workload.
     followers: Vec<WorkloadName>,
-    /// For each spread rule: how many other tasks of the workload each value of the label has.
+    /// For each topology spread rule, the number of the workload's other tasks per label value.
     domains: Vec<(TopologySpread, BTreeMap<String, u64>)>,
 }
 
-/// How well a node meets a task's soft rules. Less is better.
+/// How well a node meets a task's soft rules. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fit {
     pub(crate) unmet_preferences: usize,
-    /// The other tasks of the workload in the node's zone, rack and so on.
+    /// Number of the workload's other tasks in the node's topology domains (zone, rack and so on).
     pub(crate) in_domains: u64,
-    /// The other tasks of the workload on the node itself.
+    /// Number of the workload's other tasks on the node itself.
     pub(crate) siblings: u64,
 }
 
 impl Fit {
-    /// The part that ranks above load: the user's rules, and that a lost node takes only one replica while others have none.
+    /// Returns the part of the score that outranks load: the user's rules, and whether the node already runs
+    /// a replica of the workload.
     pub(crate) fn above_load(self) -> (usize, u64, bool) {
         (self.unmet_preferences, self.in_domains, self.siblings > 0)
     }
 }
 
 impl Constraints {
-    /// For a task of a workload that has not been measured.
+    /// Resolves the constraints of a task. Its demand is estimated from its resource requests.
     pub(crate) fn new(room: &Room<'_>, workload: &WorkloadName, needs: Needs) -> Constraints {
         let state = room.state();
         let naming = |list: fn(&Affinity) -> &BTreeSet<WorkloadName>| {
@@ -82,7 +83,8 @@ impl Constraints {
         new
     }
 
-    /// A domain without a node that could take the task doesn't count: a strict rule would wait for it for ever.
+    /// Counts the workload's other tasks per topology domain. Domains without an eligible node are left out,
+    /// or a strict rule would wait for them forever.
     fn count_domains(&self, room: &Room<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
         let mut domains = BTreeMap::<&String, (u64, bool)>::new();
         for node in room.state().nodes().values().filter(|node| node.liveness == Liveness::Ready) {
@@ -98,12 +100,13 @@ impl Constraints {
             .collect()
     }
 
-    /// Whether placing one task changes what other nodes are like for the next.
+    /// Whether the task has topology spread rules, so that placing one task changes the scores of other nodes
+    /// for the next.
     pub(crate) fn has_domains(&self) -> bool {
         !self.domains.is_empty()
     }
 
-    /// Plans the task's arrival on a node.
+    /// Reserves capacity for the task on a node in the snapshot.
     pub(crate) fn take(&self, room: &mut Room<'_>, node: &NodeName) {
         let claim =
             Claim { workload: &self.workload, amounts: self.needs.amounts, counted: &self.needs.counted };
@@ -111,21 +114,24 @@ impl Constraints {
         room.held.insert(self.workload.clone());
     }
 
-    /// Whether its rules count a task that is only planned. The log would judge a migration without that task.
+    /// Whether the task's rules count a task that is only planned. `apply` would validate a migration without
+    /// that task.
     pub(crate) fn counts_held_task(&self, room: &Room<'_>) -> bool {
         self.partners.iter().any(|partner| room.held.contains(partner))
             || (self.has_domains() && room.held.contains(&self.workload))
     }
 
-    /// Keeps the capacity that is about to become free on some node for this task. Returns that node.
+    /// Reserves capacity for the task on a node where it fits after pending departures, and returns that
+    /// node.
     pub(crate) fn hold<'a>(&self, room: &mut Room<'a>) -> Option<&'a NodeName> {
         let node = room.being_left().find(|node| self.check(room, node, When::AfterDepartures).is_ok())?;
         self.take(room, &node.name);
         Some(&node.name)
     }
 
-    /// Keeps the capacity on the node where other tasks were preempted for this one, and says when it fits there. It waits for
-    /// that node: any other may have been freed for another task.
+    /// Reserves capacity on the task's nominated node, where other tasks were preempted for it, and returns
+    /// when the task fits there. The task waits for that node because capacity elsewhere may have been freed
+    /// for another task.
     pub(crate) fn hold_nominated<'a>(
         &self,
         room: &mut Room<'a>,
@@ -139,10 +145,10 @@ impl Constraints {
         Some((&node.name, when))
     }
 
-    /// Whether a node can take the task.
+    /// Checks whether a node can run the task.
     ///
     /// # Errors
-    /// The first obstacle, the most lasting kind first.
+    /// The first blocker found. Permanent blockers are checked before transient ones.
     pub(crate) fn check(&self, room: &Room<'_>, node: &Node, when: When) -> Result<(), Obstacle> {
         feasible_with(&self.needs, node, room.free(node, when))?;
         for (resource, &needs) in &self.needs.counted {
@@ -151,7 +157,7 @@ impl Constraints {
                 return Err(Obstacle::Counted { resource: resource.clone(), needs, free });
             }
         }
-        // A task starts where its volumes are in any case, and migrates from there.
+        // A pinned task starts on its node regardless of neighbors, and migrates from there.
         if self.needs.home.is_none() {
             self.check_neighbors(room, node, when)?;
         }
@@ -165,7 +171,7 @@ impl Constraints {
         }
     }
 
-    /// Whether the node on which the task runs still meets its hard rules.
+    /// Checks that the task's current node still meets its hard rules.
     pub(crate) fn check_own(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
         check_suits(&self.needs, node)?;
         self.check_neighbors(room, node, When::AfterDepartures)
@@ -179,23 +185,25 @@ impl Constraints {
         }
     }
 
-    /// Whether the task must stay away from a workload.
+    /// Whether the task has anti-affinity with a workload.
     pub(crate) fn avoids(&self, workload: &WorkloadName) -> bool {
         self.avoided.contains(workload)
     }
 
-    /// Whether the task must run with a workload of which a node has only one task left.
+    /// Whether the task must run with `workload` and the node has at most one task of that workload left.
     pub(crate) fn depends_on_last(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName) -> bool {
         self.partners.contains(workload) && room.count(node, workload, When::AfterDepartures) <= 1
     }
 
-    /// Whether a node has a task that must run with this one's workload, and lacks it.
+    /// Whether the node runs a task that must be co-located with this task's workload, but no task of that
+    /// workload.
     pub(crate) fn is_awaited(&self, room: &Room<'_>, node: &NodeName) -> bool {
         let has = |workload| self.others(room, node, workload, When::AfterDepartures) > 0;
         self.followers.iter().any(has) && !has(&self.workload)
     }
 
-    /// The rules about other tasks that no departure from the node can make true: `with`, and strict spread.
+    /// Checks the inter-task rules that removing tasks from the node can't satisfy: `affinity.with` and
+    /// strict topology spread.
     pub(crate) fn check_company(&self, room: &Room<'_>, node: &Node) -> Result<(), Obstacle> {
         if self.needs.home.is_some() {
             return Ok(());
@@ -218,7 +226,7 @@ impl Constraints {
         Ok(())
     }
 
-    /// How well a node meets the soft rules. A node without a rule's label ranks below all domains.
+    /// Scores a node by the task's soft rules. A node without a spread rule's label ranks below all domains.
     pub(crate) fn fit(&self, room: &Room<'_>, node: &Node) -> Fit {
         let labels = &node.about.labels;
         let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels.get(&rule.key)
@@ -233,14 +241,14 @@ impl Constraints {
         }
     }
 
-    /// How many tasks of a workload a node has beside this task.
+    /// Counts a workload's tasks on a node, excluding the task being placed.
     fn others(&self, room: &Room<'_>, node: &NodeName, workload: &WorkloadName, when: When) -> u64 {
         let is_itself = *workload == self.workload && self.needs.away_from.as_ref() == Some(node);
         room.count(node, workload, when).saturating_sub(is_itself.into())
     }
 }
 
-/// Rounds down to whole MiB, for people.
+/// Rounds down to whole MiB for display.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub(crate) fn mebibytes(bytes: f32) -> MemoryBytes {
     MemoryBytes(bytes as u64 >> 20 << 20)

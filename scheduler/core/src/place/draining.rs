@@ -1,4 +1,4 @@
-//! What a drain takes away from its node, in which order, and what has to stay.
+//! Drain planning: which tasks leave a node, in which order, and which are blocked.
 
 use super::{Room, Wish, check_move_within, check_open, leftovers};
 use crate::moves::given_up;
@@ -12,16 +12,16 @@ use dray_model::spec::MigrationOverrides;
 use dray_model::{Task, TaskPhase};
 use std::cmp::Reverse;
 
-/// How a drain will go, as things are.
+/// The expected outcome of draining a node, given the current state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainPlan {
-    /// The tasks, and the slots of idle volumes, that will leave.
+    /// Tasks, and slots with idle volumes, that will leave the node.
     pub moving: Vec<TaskId>,
-    /// Those that can't.
+    /// Tasks and slots that can't leave the node, with the reasons.
     pub blocked: Vec<Blocked>,
 }
 
-/// Plays a whole drain through, with the order and the choices of the real one.
+/// Simulates a whole drain, with the same order and target choices as a real drain.
 pub fn plan_drain(mut room: Room<'_>, node: &NodeName) -> DrainPlan {
     let (state, mut plan) = (room.state(), DrainPlan::default());
     let check =
@@ -36,13 +36,13 @@ pub fn plan_drain(mut room: Room<'_>, node: &NodeName) -> DrainPlan {
     }
     plan.blocked.sort_by(|one, other| one.task.cmp(&other.task));
     plan.moving.sort();
-    // A slot may have left volumes behind.
+    // A slot can appear more than once if it has detached volumes.
     plan.moving.dedup();
     plan
 }
 
-/// The tasks that a drain has to take away: all but those that have ended, and those that belong to the node. The largest is
-/// first, while there is still capacity for it.
+/// Returns the tasks that a drain must remove: all except stopped tasks and daemon tasks. The largest come
+/// first, while there is still capacity for them.
 pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
     let mut tasks: Vec<_> =
         state.tasks_on(node).filter(|task| !has_stopped(task) && !state.is_seated(task)).collect();
@@ -50,26 +50,27 @@ pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
     tasks
 }
 
-/// The slots with volumes on a draining node that no running task carries away, each with what keeps them there, if anything.
+/// Returns the slots on a draining node whose volumes no running task will migrate, each with its blocker, if
+/// any.
 fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<String>)> {
     let idle = VolumeGroup::on_node(state, node).filter(|group| group.is_idle() && group.must_leave());
     let blocker = |group: &VolumeGroup<'_>| {
         let why = if !state.is_ready(node) {
             "its node is lost"
         } else if !state.nodes().values().any(|other| group.may_move_to(other)) {
-            "no open node has the disk capacity and the labels for it"
+            "no schedulable node has enough disk space and the required labels"
         } else {
             group.first().replication_error.as_deref()?
         };
-        Some(format!("volume {} can't be moved: {why}", group.first().id))
+        Some(format!("volume {} can't be migrated: {why}", group.first().id))
     };
     idle.map(|group| (group.first().id.task.clone(), blocker(&group))).collect()
 }
 
-/// Whether draining its node takes a task away from it, now or later; takes the room that it will need.
+/// Checks that a drain will remove a task from its node, now or later, and reserves capacity on the target.
 ///
 /// # Errors
-/// What keeps it there.
+/// The reason why the task can't leave the node.
 fn check_leaves(room: &mut Room<'_>, task: &Task) -> Result<(), Refusal> {
     if has_nothing_to_carry(room.state(), task) {
         return Ok(());
@@ -84,7 +85,7 @@ fn check_leaves(room: &mut Room<'_>, task: &Task) -> Result<(), Refusal> {
             room.migrate(task, &way.target);
             Ok(())
         }
-        // All of this is over some time; then the task is gone, or moves.
+        // These conditions are transient: afterwards the task is gone or can migrate.
         Err(
             Refusal::AlreadyMoving { .. }
             | Refusal::Stopping { .. }
@@ -96,14 +97,14 @@ fn check_leaves(room: &mut Room<'_>, task: &Task) -> Result<(), Refusal> {
     }
 }
 
-/// Whether a node that is open for the task has yet to clean up after its last stay there.
+/// Whether a schedulable node has yet to clean up after an earlier migration of the task.
 fn is_being_cleaned_up(state: &State, task: &Task) -> bool {
     let open = |name: &NodeName| state.node(name).is_some_and(|node| check_open(node).is_ok());
     leftovers(state, &task.id).iter().any(|(name, _)| open(name))
 }
 
-/// Whether a task loses nothing by being started anew on another node: it has failed, or waits to be started again, and has no
-/// volumes.
+/// Whether a task can restart on another node without losing state: it has failed or is in restart backoff,
+/// and has no volumes.
 pub(crate) fn has_nothing_to_carry(state: &State, task: &Task) -> bool {
     match task.observed.phase {
         TaskPhase::BackOff | TaskPhase::Failed => state.carried_volumes(&task.id).next().is_none(),

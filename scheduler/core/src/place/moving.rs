@@ -1,4 +1,4 @@
-//! Whether a running task can move, and where to.
+//! Decides whether a running task can migrate, and to which node.
 
 use super::terms::terms;
 use super::waiting::reason;
@@ -13,40 +13,36 @@ use dray_model::validate::policy_violations;
 use dray_model::{Desired, Liveness, Node, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A move that can begin now.
+/// A validated migration that can start now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Move {
-    /// From here.
     pub source: NodeName,
-    /// To here.
     pub target: NodeName,
-    /// How it is done.
     pub terms: Terms,
 }
 
-/// What is asked for.
+/// A request to migrate one task.
 #[derive(Debug, Clone, Copy)]
 pub struct Wish<'a> {
-    /// What moves.
     pub task: &'a TaskId,
-    /// Where to; `None`: the best node there is.
+    /// The target node. `None` selects the best node.
     pub target: Option<&'a NodeName>,
-    /// What counts instead of the workload's policy.
+    /// Overrides of the workload's migration policy.
     pub overrides: &'a MigrationOverrides,
 }
 
-/// Whether a task can move now, to a given node or to the best there is.
+/// Checks whether a task can migrate now, to the requested node or to the best one.
 ///
 /// # Errors
-/// The first thing that is in the way.
+/// The first blocker found.
 pub fn check_move(state: &State, wish: Wish<'_>) -> Result<Move, Refusal> {
     check_move_within(&Room::new(state), wish)
 }
 
-/// [`check_move`], with measured load and with what a plan has left free.
+/// Like [`check_move`], but takes measured load and planned reservations into account.
 ///
 /// # Errors
-/// The first thing that is in the way.
+/// The first blocker found.
 pub fn check_move_within(room: &Room<'_>, wish: Wish<'_>) -> Result<Move, Refusal> {
     let (constraints, policy, source) = constraints_to_move(room, wish)?;
     let target = match wish.target {
@@ -57,10 +53,10 @@ pub fn check_move_within(room: &Room<'_>, wish: Wish<'_>) -> Result<Move, Refusa
     Ok(Move { source: source.name.clone(), target: target.name.clone(), terms })
 }
 
-/// What a task needs of a target, how it would migrate, and from where.
+/// Returns the constraints on a task's target node, its effective migration policy, and its source node.
 ///
 /// # Errors
-/// What keeps it from migrating anywhere.
+/// The reason why the task can't migrate to any node.
 pub(crate) fn constraints_to_move<'a>(
     room: &Room<'a>,
     wish: Wish<'_>,
@@ -81,21 +77,21 @@ pub(crate) fn constraints_to_move<'a>(
     Ok((constraints, policy, source))
 }
 
-/// Where tasks are to go.
+/// How target nodes are selected for a set of migrations.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Aim<'a> {
-    /// All of them to this node.
+    /// All tasks migrate to the given node.
     At(&'a NodeName),
-    /// Each to the node that was chosen for it before.
+    /// Each task migrates to the node already chosen for it.
     Chosen(&'a BTreeMap<TaskId, NodeName>),
-    /// Each to the best node there is.
+    /// Each task migrates to the best available node.
     Best,
 }
 
-/// Whether all of these tasks can move there.
+/// Checks that all `tasks` can migrate together to the selected targets.
 ///
 /// # Errors
-/// The first thing that is in the way.
+/// The first blocker found.
 pub(crate) fn check_moves(
     mut room: Room<'_>,
     tasks: &BTreeSet<TaskId>,
@@ -110,7 +106,7 @@ pub(crate) fn check_moves(
         };
         let way = check_move_within(&room, Wish { task, target, overrides })?;
         if let (Aim::Chosen(_), None) = (aim, target) {
-            return Err(Refusal::Overtaken { what: format!("no node can take {task}") });
+            return Err(Refusal::Overtaken { what: format!("no node can run {task}") });
         }
         room.state().task(task).inspect(|task| room.migrate(task, &way.target));
         Ok((task.clone(), way))
@@ -118,7 +114,7 @@ pub(crate) fn check_moves(
     tasks.iter().map(check).collect()
 }
 
-/// The best nodes for tasks that are to move; none if not all can.
+/// Chooses the best target node for each task. Returns an empty map unless all tasks can migrate.
 pub fn choose(
     room: Room<'_>,
     tasks: &BTreeSet<TaskId>,
@@ -128,7 +124,7 @@ pub fn choose(
     ways.into_iter().map(|(task, way)| (task, way.target)).collect()
 }
 
-/// The workload's policy with what is wanted otherwise this once.
+/// Returns the workload's migration policy with the request's overrides applied.
 fn policy(state: &State, wish: Wish<'_>) -> Result<MigrationPolicy, Refusal> {
     let unknown = || Refusal::UnknownTask { task: wish.task.clone() };
     let workload = state.workload(&wish.task.workload).ok_or_else(unknown)?;
@@ -140,7 +136,7 @@ fn policy(state: &State, wish: Wish<'_>) -> Result<MigrationPolicy, Refusal> {
     if violations.is_empty() { Ok(policy) } else { Err(Refusal::Invalid { violations }) }
 }
 
-/// Whether the task and its node let it go.
+/// Checks that a task and its source node are in a state that allows migration.
 fn check_task<'a>(state: &'a State, task: &Task, policy: &MigrationPolicy) -> Result<&'a Node, Refusal> {
     let id = || task.id.clone();
     if policy.mode == MigrationMode::Never {
@@ -193,7 +189,7 @@ fn check_target<'a>(
     Ok(node)
 }
 
-/// The best node but the one it is on.
+/// Chooses the best node other than the task's current one.
 fn choose_target<'a>(room: &Room<'a>, task: &TaskId, constraints: Constraints) -> Result<&'a Node, Refusal> {
     let ranking = Ranking::new(room, constraints);
     let best = ranking.nodes().next();

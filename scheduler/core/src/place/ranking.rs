@@ -1,4 +1,4 @@
-//! The best of the nodes that will do.
+//! Node scoring: ranks the feasible nodes for a task.
 
 use super::terms::best_engine;
 use super::{Constraints, Room, Tally, When};
@@ -12,33 +12,33 @@ use dray_model::migration::Engine;
 use dray_model::usage::millis;
 use std::collections::BTreeMap;
 
-/// How good a node is for a task; the least is best. The fields' order is
-/// their weight, and the name makes every choice unambiguous.
+/// A node's score for a task; lower is better. Fields are compared in order, and the node name breaks ties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Score<'a> {
-    /// Whether a running task would have to be frozen for all of the copying.
+    /// Whether migrating to this node would freeze the task for the whole transfer (no pre-copy).
     stops: bool,
     /// See [`super::Fit::above_load`].
     rules: (usize, u64, bool),
-    /// Whether no task there waits to run with this one.
+    /// Whether no task on the node is waiting to be co-located with this task.
     is_unawaited: bool,
     /// The contention that the task would add, in hundredths of a core.
     added_cost: u64,
-    /// Whether the task would take an empty node into use while the cluster consolidates.
+    /// Whether the task would bring an empty node into use in `consolidate` mode.
     wakes: bool,
-    /// Tasks of the same workload there: a lost node should cost few.
+    /// Number of the workload's tasks on the node. Fewer is better, to limit the impact of losing the node.
     siblings: u64,
-    /// Whether the leader doesn't hear from it at the moment.
+    /// Whether the leader is currently missing the node's heartbeats.
     is_silent: bool,
-    /// How much is free of the counted resources that the task needs. They are packed, so that whole nodes stay free for large tasks.
+    /// Free amount of the counted resources that the task needs. These are bin-packed, so that whole nodes
+    /// stay free for large tasks.
     counted_free: u64,
-    /// How full it would be, by reservations or by usage, in thousandths of its scarcest resource.
+    /// Utilization of the node's scarcest resource with the task added, in thousandths: by reservations or by
+    /// usage, whichever is higher.
     load_permille: u64,
-    /// The node.
     node: &'a NodeName,
 }
 
-/// The nodes that will do for tasks with the same constraints, best first.
+/// The feasible nodes for tasks with the same constraints, best first.
 #[derive(Debug, Clone)]
 pub(crate) struct Ranking<'a> {
     pub(crate) constraints: Constraints,
@@ -47,7 +47,7 @@ pub(crate) struct Ranking<'a> {
 }
 
 impl<'a> Ranking<'a> {
-    /// Ranks all nodes but the one that the task is on.
+    /// Ranks all nodes except the task's current one.
     pub(crate) fn new(room: &Room<'a>, constraints: Constraints) -> Ranking<'a> {
         let (mut fit, mut tally) = (Vec::new(), Tally::default());
         for node in room
@@ -67,13 +67,14 @@ impl<'a> Ranking<'a> {
         Ranking { constraints, nodes: fit.into_iter().collect(), tally }
     }
 
-    /// The nodes that will do, best first.
+    /// Returns the feasible nodes, best first.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &'a Node> {
         self.nodes.values().copied()
     }
 
-    /// Takes the best node for one task, and ranks it again for the next. One that isn't heard from couldn't begin: the task waits
-    /// until that node is heard, or counts as silent.
+    /// Reserves the best node for one task, and re-scores that node for the next task. Returns `None` if the
+    /// best node is missing heartbeats: the task waits until the node responds or is marked silent in the
+    /// Raft log.
     pub(crate) fn take(&mut self, room: &mut Room<'a>) -> Option<NodeName> {
         if self.nodes.first_key_value()?.0.is_silent {
             return None;
@@ -86,13 +87,13 @@ impl<'a> Ranking<'a> {
         Some(node.name.clone())
     }
 
-    /// Why the others won't do.
+    /// Returns the reasons why the other nodes were filtered out.
     pub(crate) fn tally(&self) -> &Tally {
         &self.tally
     }
 }
 
-/// How good a node is, if it will do.
+/// Scores a node, or returns the blocker that filters it out.
 fn score<'a>(room: &Room<'_>, node: &'a Node, constraints: &Constraints) -> Result<Score<'a>, Obstacle> {
     constraints.check(room, node, When::Now)?;
     let (needs, fit) = (&constraints.needs, constraints.fit(room, node));

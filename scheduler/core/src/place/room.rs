@@ -1,6 +1,7 @@
-//! The cluster as it will be once the steps that are planned so far are done.
+//! A projection of the cluster after all steps planned so far.
 //!
-//! A migrating task reserves capacity at both ends, because the migration may be aborted. Its load counts only at the target.
+//! A migrating task reserves capacity on both source and target, because the migration may be aborted. Its
+//! load counts only on the target.
 
 use crate::load::{Demand, Loads, NodeLoad};
 use crate::state::{Claim, NodeUse, State, Taken, disk};
@@ -10,24 +11,24 @@ use dray_model::spec::WorkloadKind;
 use dray_model::{Desired, MigrationPhase, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The state, the measured load, and what a plan has changed of both.
+/// The cluster state and measured load, with the changes planned so far applied on top.
 #[derive(Debug, Clone)]
 pub struct Room<'a> {
     state: &'a State,
     loads: &'a Loads,
     silent: Option<&'a BTreeSet<NodeName>>,
-    /// What the plan adds to each node.
+    /// Reservations that the plan adds to each node.
     arriving: BTreeMap<NodeName, NodeUse>,
-    /// What is about to leave each node, by the plan or by a migration under way.
+    /// Reservations about to leave each node, through the plan or an in-progress migration.
     leaving: BTreeMap<NodeName, NodeUse>,
-    /// The loads that the plan has changed.
+    /// Node loads that the plan has changed.
     shifted: BTreeMap<NodeName, NodeLoad>,
-    /// The workloads for whose tasks the plan keeps capacity, although the log knows nothing of that yet.
+    /// Workloads for which the plan reserves capacity that isn't in the Raft log yet.
     pub(super) held: BTreeSet<WorkloadName>,
     has_removed_stopping: bool,
 }
 
-/// Whether tasks that are about to leave a node still count.
+/// Whether a capacity query still counts tasks that are about to leave a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum When {
     Now,
@@ -35,13 +36,13 @@ pub(crate) enum When {
 }
 
 impl<'a> Room<'a> {
-    /// Nothing is planned yet, and no usage is known.
+    /// Creates a snapshot with no planned changes and no usage metrics.
     pub fn new(state: &'a State) -> Room<'a> {
         static UNKNOWN: Loads = Loads { nodes: BTreeMap::new(), tasks: Vec::new(), last_migration: None };
         Room::with_loads(state, &UNKNOWN)
     }
 
-    /// Nothing is planned yet.
+    /// Creates a snapshot with measured loads and no planned changes.
     pub fn with_loads(state: &'a State, loads: &'a Loads) -> Room<'a> {
         let mut leaving = BTreeMap::<_, NodeUse>::new();
         for migration in state.migrations().values().filter(|m| m.is_undecided()) {
@@ -59,7 +60,7 @@ impl<'a> Room<'a> {
             held: BTreeSet::new(),
             has_removed_stopping: false,
         };
-        // The loads may be a few seconds old.
+        // The loads may be a few seconds old, so account for migrations started since.
         let later = state
             .migrations()
             .values()
@@ -74,18 +75,18 @@ impl<'a> Room<'a> {
         room
     }
 
-    /// Notes the nodes that the leader doesn't hear from at the moment.
+    /// Sets the nodes whose heartbeats the leader is currently missing.
     #[must_use]
     pub(crate) fn with_silent(self, silent: &'a BTreeSet<NodeName>) -> Room<'a> {
         Room { silent: Some(silent), ..self }
     }
 
-    /// The state as it is.
+    /// Returns the cluster state without planned changes.
     pub fn state(&self) -> &'a State {
         self.state
     }
 
-    /// The loads as they were measured.
+    /// Returns the measured loads without planned changes.
     pub(crate) fn loads(&self) -> &'a Loads {
         self.loads
     }
@@ -116,7 +117,7 @@ impl<'a> Room<'a> {
         self.remove(task);
     }
 
-    /// Counts the tasks that are being stopped as leaving. Safe to repeat.
+    /// Counts all stopping tasks as leaving their nodes. Idempotent.
     pub(crate) fn remove_stopping(&mut self) {
         if std::mem::replace(&mut self.has_removed_stopping, true) {
             return;
@@ -128,7 +129,7 @@ impl<'a> Room<'a> {
         tasks.filter(stops).for_each(|task| self.remove(task));
     }
 
-    /// Plans disk space for a replica.
+    /// Reserves disk space on a node for a volume replica.
     pub(crate) fn take_disk(&mut self, node: &NodeName, bytes: u64) {
         let amounts = &mut self.arriving.entry(node.clone()).or_default().taken.amounts;
         *amounts = amounts.plus(disk(bytes));
@@ -140,50 +141,50 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// A node's load, if its usage is known.
+    /// Returns a node's projected load, or `None` if the node has no recent metrics.
     pub fn load(&self, node: &NodeName) -> Option<&NodeLoad> {
         self.shifted.get(node).or_else(|| self.loads.nodes.get(node))
     }
 
-    /// The loads that differ from the measured ones.
+    /// Returns the projected node loads that differ from the measured ones.
     pub(crate) fn into_shifted(self) -> BTreeMap<NodeName, NodeLoad> {
         self.shifted
     }
 
-    /// What a task wants: what was measured, or else what it requests.
+    /// Returns a task's measured demand, or its resource requests if it has no metrics.
     pub(crate) fn demand(&self, task: &Task) -> Demand {
         let guess = || Demand::steady(Taken::by(self.state.claim(task).amounts).weight);
         self.loads.task(&task.id).map_or_else(guess, |measured| measured.demand)
     }
 
-    /// The nodes that tasks are about to leave.
+    /// Returns the nodes that tasks are about to leave.
     pub(crate) fn being_left(&self) -> impl Iterator<Item = &'a Node> {
         self.leaving.keys().filter_map(|name| self.state.node(name))
     }
 
-    /// What is free on a node.
+    /// Returns a node's unreserved resources.
     pub(crate) fn free(&self, node: &Node, when: When) -> Amounts {
         node.about.room().minus(self.taken(&node.name, when).amounts)
     }
 
-    /// What is reserved of a node.
+    /// Returns a node's reserved resources.
     pub(crate) fn taken(&self, node: &NodeName, when: When) -> Taken {
         let [present, arriving, leaving] = self.parts(node, when, |part| part.taken);
         present.plus(arriving).minus(leaving)
     }
 
-    /// How much of a counted resource is free on a node.
+    /// Returns the free amount of a counted resource on a node.
     pub(super) fn free_count(&self, node: &Node, resource: &str, when: When) -> u64 {
         let offered = node.about.capabilities.counted.get(resource).copied().unwrap_or(0);
         offered.saturating_sub(self.sum(&node.name, when, |part| part.counted.get(resource).copied()))
     }
 
-    /// How many tasks of a workload a node has.
+    /// Counts a workload's tasks on a node.
     pub(crate) fn count(&self, node: &NodeName, workload: &WorkloadName, when: When) -> u64 {
         self.sum(node, when, |part| part.workloads.get(workload).copied())
     }
 
-    /// The workloads that have a task on a node after all departures. A name may come twice.
+    /// Returns the workloads that have a task on a node after all departures. May contain duplicates.
     pub(crate) fn workloads_on(&self, node: &NodeName) -> impl Iterator<Item = &WorkloadName> {
         let parts = [self.state.usage(node)].into_iter().chain(self.arriving.get(node));
         parts
@@ -191,12 +192,12 @@ impl<'a> Room<'a> {
             .filter(|name| self.count(node, name, When::AfterDepartures) > 0)
     }
 
-    /// Whether the plan adds a task of a workload anywhere.
+    /// Whether the plan adds a task of a workload to any node.
     pub(super) fn adds(&self, workload: &WorkloadName) -> bool {
         self.arriving.values().any(|part| part.workloads.contains_key(workload))
     }
 
-    /// Whether a node runs anything but daemons.
+    /// Whether a node runs any task other than daemon tasks.
     pub(crate) fn is_in_use(&self, node: &NodeName) -> bool {
         let workloads = self.workloads_on(node).filter_map(|name| self.state.workload(name));
         workloads.into_iter().any(|workload| workload.spec.kind != WorkloadKind::Daemon)

@@ -1,4 +1,4 @@
-//! Words for a user whose tasks find no room. Nothing is decided here.
+//! Warnings for users about workloads that can't be scheduled. This module makes no placement decisions.
 
 use super::{Needs, Tally, feasible_with};
 use crate::state::State;
@@ -8,7 +8,8 @@ use dray_model::resources::Amounts;
 use dray_model::spec::{Template, WorkloadKind, WorkloadSpec};
 use std::collections::BTreeMap;
 
-/// Warns if some tasks of a spec will find no node. If the spec `replaces` the present tasks, their room counts as free.
+/// Returns a warning if some tasks of a spec won't fit on any node. If the spec `replaces` the current tasks,
+/// their resources count as free.
 pub(crate) fn shortage(
     state: &State,
     name: &WorkloadName,
@@ -22,7 +23,7 @@ pub(crate) fn shortage(
     for task in state.tasks_of(name).filter(|task| !state.is_vacant(task) && !state.has_ended(task)) {
         match task.node.as_ref().filter(|_| replaces) {
             Some(node) => {
-                // The next task finds its volumes there.
+                // The replacement task reuses the volumes on this node.
                 let own = Amounts { disk_bytes: needs.amounts.disk_bytes, ..state.needs(&task.id) };
                 freed.entry(node).and_modify(|sum| *sum = sum.plus(own)).or_insert(own);
             }
@@ -45,12 +46,12 @@ pub(crate) fn shortage(
     }
     match missing {
         0 => None,
-        all if all == wanted => Some(format!("no node can take a task of it right now: {tally}")),
-        some => Some(format!("no node can take {some} of its {wanted} tasks right now: {tally}")),
+        all if all == wanted => Some(format!("no node can currently run a task of this workload: {tally}")),
+        some => Some(format!("{some} of {wanted} tasks can't currently be scheduled: {tally}")),
     }
 }
 
-/// Warns of rules that mean nothing in this cluster, or can't hold in it.
+/// Returns warnings about placement rules that have no effect or can't be satisfied in this cluster.
 pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Vec<String> {
     let Template { affinity, topology_spread, counted_resources, .. } = &spec.template;
     let no_node = |has: &dyn Fn(&About) -> bool| !state.nodes().values().any(|node| has(&node.about));
@@ -66,12 +67,12 @@ pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadS
     }
     for (resource, amount) in counted_resources {
         if no_node(&|about| about.capabilities.counted.get(resource).unwrap_or(&0) >= amount) {
-            warnings.push(format!("countedResources: no node offers {amount} {resource} (`[capacity.counted]` in its configuration)"));
+            warnings.push(format!("countedResources: no node offers {amount} {resource} (see `[capacity.counted]` in the node agent's config)"));
         }
     }
     for other in affinity.with.union(&affinity.away_from).filter(|other| *other != name) {
         let Some(theirs) = state.workload(other).map(|other| &other.spec.template.affinity) else {
-            warnings.push(format!("affinity: there is no workload {other}; the rule applies once there is"));
+            warnings.push(format!("affinity: workload {other} not found; the rule applies once it exists"));
             continue;
         };
         let mut pairs = [(affinity, other, theirs, name), (theirs, name, affinity, other)].into_iter();
@@ -79,7 +80,7 @@ pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadS
             .any(|(one, partner, two, avoided)| one.with.contains(partner) && two.away_from.contains(avoided))
         {
             warnings.push(format!(
-                "affinity: one of {name} and {other} has `with` and the other `awayFrom`; both can't hold"
+                "affinity: {name} and {other} have conflicting rules: one sets `with`, the other `awayFrom`"
             ));
         }
     }
@@ -87,17 +88,17 @@ pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadS
         let (bounded, target) = (policy.clamp(spec.replicas), policy.target_cpu);
         if bounded != spec.replicas {
             warnings.push(format!(
-                "autoscaling: will scale it to {bounded}; change minReplicas or maxReplicas instead"
+                "autoscaling: the workload will be scaled to {bounded} replicas; change minReplicas or maxReplicas instead"
             ));
         }
         if no_node(&|about| about.capacity.cpu_millis >= target.0) {
-            warnings.push(format!("autoscaling.targetCpu: no node has {target} CPUs; write an amount such as 500m, not a percentage"));
+            warnings.push(format!("autoscaling.targetCpu: no node has {target} CPUs; specify an amount such as 500m, not a percentage"));
         }
     }
     let nodes = state.nodes().len();
     if affinity.away_from.contains(name) && spec.replicas as usize > nodes {
         warnings.push(format!(
-            "affinity.awayFrom: allows one task per node, and there are {nodes} for {} replicas",
+            "affinity.awayFrom: allows one task per node, but there are only {nodes} nodes for {} replicas",
             spec.replicas
         ));
     }

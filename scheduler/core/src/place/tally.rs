@@ -1,13 +1,13 @@
-//! Why no node will do, counted: `0/3 nodes: 1 cordoned, 2 insufficient
-//! memory (needs 64Mi, 32Mi free) at best, on node-2`.
+//! Summarizes why nodes were filtered out, for example
+//! `0/3 nodes: 1 cordoned, 2 insufficient memory (needs 64Mi, 32Mi free) at best, on node-2`.
 
 use crate::refusal::Obstacle;
 use dray_model::ids::NodeName;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The obstacles of all nodes, counted by kind. Of amounts that are short it
-/// keeps the one of the node that has most.
+/// Placement blockers of all nodes, counted by kind. For an insufficient resource, keeps the blocker of the
+/// node with the most free.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
     nodes: usize,
@@ -16,18 +16,18 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Counts a node that would do.
+    /// Counts a feasible node.
     pub fn count_fit(&mut self) {
         self.nodes += 1;
         self.fits += 1;
     }
 
-    /// How many nodes would do.
+    /// Returns the number of feasible nodes.
     pub fn fits(&self) -> usize {
         self.fits
     }
 
-    /// Counts a node that won't do.
+    /// Counts a node that was filtered out.
     pub fn count(&mut self, node: &NodeName, obstacle: Obstacle) {
         self.nodes += 1;
         let entry = self.kinds.entry(kind(&obstacle)).or_insert_with(|| (0, obstacle.clone(), node.clone()));
@@ -50,7 +50,8 @@ fn is_amount(obstacle: &Obstacle) -> bool {
     )
 }
 
-/// In which order kinds are shown, and what tells two of a kind apart.
+/// Returns a blocker's grouping key: its display order, and the detail that distinguishes blockers of the
+/// same kind.
 fn kind(obstacle: &Obstacle) -> (u8, String) {
     match obstacle {
         Obstacle::Lost => (0, String::new()),
@@ -84,7 +85,7 @@ fn kind(obstacle: &Obstacle) -> (u8, String) {
     }
 }
 
-/// An obstacle as one item of a list.
+/// Formats a blocker as one item of the summary.
 fn item(obstacle: &Obstacle) -> String {
     match obstacle {
         Obstacle::Lost => "lost".into(),
@@ -94,14 +95,14 @@ fn item(obstacle: &Obstacle) -> String {
         Obstacle::Label { label } => format!("without label {label}"),
         Obstacle::NoCriu => "without CRIU".into(),
         Obstacle::OlderCriu { .. } => "with an older CRIU".into(),
-        Obstacle::CpuFeatures { lacks } => format!("whose processors lack {lacks}"),
-        Obstacle::NoEngine => "without a common way to find changed pages".into(),
-        Obstacle::Leftover { .. } => "not cleaned up yet".into(),
-        Obstacle::VolumeLost { volume, node } => format!("lost, which has volume {volume} ({node})"),
-        Obstacle::HostPath { path } => format!("not offering {path} (`host_paths` in their configuration)"),
-        Obstacle::NoPacketFilter => "without a packet filter, which `allowFrom` and `egress` need".into(),
-        Obstacle::NotShared { path } => format!("whose {path} may have other files"),
-        Obstacle::Foreign { node } => format!("not the task's own ({node})"),
+        Obstacle::CpuFeatures { lacks } => format!("without CPU features {lacks}"),
+        Obstacle::NoEngine => "without a dirty page tracking method in common with the source".into(),
+        Obstacle::Leftover { .. } => "still cleaning up an earlier migration".into(),
+        Obstacle::VolumeLost { volume, node } => format!("lost with volume {volume} ({node})"),
+        Obstacle::HostPath { path } => format!("without host path {path} (see `host_paths` in the node agent's config)"),
+        Obstacle::NoPacketFilter => "without a firewall, which `allowFrom` and `egress` require".into(),
+        Obstacle::NotShared { path } => format!("not sharing host path {path} with the source"),
+        Obstacle::Foreign { node } => format!("other than the daemon task's node ({node})"),
         Obstacle::Elsewhere { volume, node } => format!("without volume {volume}, which is on {node}"),
         Obstacle::Cpu { .. }
         | Obstacle::Memory { .. }
@@ -111,17 +112,17 @@ fn item(obstacle: &Obstacle) -> String {
         | Obstacle::MemoryInUse { .. } => obstacle.to_string(),
         Obstacle::Silent => "silent".into(),
         Obstacle::Selector { selector } => format!("not matching `{selector}`"),
-        Obstacle::Taint { taint } => format!("with the taint {taint}"),
+        Obstacle::Taint { taint } => format!("with untolerated taint {taint}"),
         Obstacle::Affinity { workload } => format!("without a task of {workload}"),
         Obstacle::AntiAffinity { workload } => format!("with a task of {workload}"),
-        Obstacle::Skew { key } => format!("in a {key} that has its share"),
+        Obstacle::Skew { key } => format!("in a {key} that would violate topology spread"),
     }
 }
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.nodes {
-            0 => write!(f, "there are none"),
+            0 => write!(f, "no nodes available"),
             nodes => {
                 let items =
                     self.kinds.values().map(|(count, obstacle, node)| match (is_amount(obstacle), count) {
@@ -146,7 +147,7 @@ mod tests {
         let memory =
             |free: u64| Obstacle::Memory { needs: MemoryBytes(64 << 20), free: MemoryBytes(free << 20) };
         let mut tally = Tally::default();
-        assert_eq!(tally.to_string(), "there are none");
+        assert_eq!(tally.to_string(), "no nodes available");
         for (node, obstacle) in [("a", memory(16)), ("b", Obstacle::Cordoned), ("c", memory(32))] {
             tally.count(&node.parse().unwrap(), obstacle);
         }

@@ -1,5 +1,4 @@
-//! How a task moves between two given nodes: its policy, and the best that
-//! both can do.
+//! Derives the parameters of a migration from the task's policy and the capabilities of both nodes.
 
 use super::Carried;
 use crate::refusal::Obstacle;
@@ -8,7 +7,7 @@ use dray_model::node::{Capabilities, is_older};
 use dray_model::spec::{MigrationMode, MigrationPolicy, OnTimeout};
 use std::time::Duration;
 
-/// How a task of a node with these capabilities is carried to another.
+/// Returns the parameters for migrating a task between nodes with the given capabilities.
 pub(super) fn terms(policy: &MigrationPolicy, source: &Capabilities, target: &Capabilities) -> Terms {
     let engine = match policy.mode {
         MigrationMode::StopCopy | MigrationMode::Never => Engine::None,
@@ -25,8 +24,8 @@ pub(super) fn terms(policy: &MigrationPolicy, source: &Capabilities, target: &Ca
     }
 }
 
-/// How a checkpoint is taken on a node: as if the task moved from there to there. It needn't be allowed to move, and its
-/// memory can't stay behind.
+/// Returns the parameters for taking a checkpoint, treated as a migration from a node to itself. Mode `never`
+/// doesn't prevent a checkpoint, and post-copy is never used.
 pub(crate) fn checkpoint_terms(policy: &MigrationPolicy, node: &Capabilities) -> Terms {
     let mode = match policy.mode {
         MigrationMode::Never | MigrationMode::Auto => MigrationMode::Auto,
@@ -44,15 +43,15 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The best engine that both ends publish.
+/// Returns the best dirty page tracking engine that both nodes support.
 pub(crate) fn best_engine(source: &Capabilities, target: &Capabilities) -> Engine {
     source.engines.intersection(&target.engines).max().copied().unwrap_or_default()
 }
 
-/// Whether a node can go on with what another one has run.
+/// Checks that a node can restore a task that was dumped on another node.
 ///
 /// # Errors
-/// The first thing that it lacks.
+/// The first capability that the target lacks.
 pub(super) fn check_target(carried: &Carried, target: &Capabilities) -> Result<(), Obstacle> {
     let source = &carried.source;
     if target.criu.is_empty() {
@@ -72,7 +71,7 @@ pub(super) fn check_target(carried: &Carried, target: &Capabilities) -> Result<(
     Ok(())
 }
 
-/// How many missing features an obstacle names.
+/// Maximum number of missing CPU features listed in a blocker.
 const FEATURES_NAMED: usize = 4;
 
 #[cfg(test)]

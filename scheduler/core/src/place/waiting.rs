@@ -1,5 +1,5 @@
-//! Why a task waits. Computed from the state when somebody asks, and never written to the log: it changes with every node
-//! that comes, goes or fills up.
+//! Explains why a task is pending. The reason is computed on demand and never written to the Raft log,
+//! because it changes whenever a node joins, leaves or fills up.
 
 use crate::checkpoints::start;
 use crate::place::{Constraints, Needs, Ranking, Room, When};
@@ -9,8 +9,8 @@ use dray_model::ids::{CheckpointName, WorkloadName};
 use dray_model::{Task, Workload};
 use std::collections::BTreeMap;
 
-/// Answers for many tasks of one state. The tasks of a workload wait for the same reason most of the time, so that is looked
-/// for once for each workload.
+/// Computes pending reasons for many tasks of one state. A workload's tasks are usually pending for the same
+/// reason, so the reason is cached per workload.
 #[derive(Debug)]
 pub struct Reasons<'a> {
     state: &'a State,
@@ -18,12 +18,12 @@ pub struct Reasons<'a> {
 }
 
 impl<'a> Reasons<'a> {
-    /// Nobody has asked yet.
     pub fn new(state: &'a State) -> Reasons<'a> {
         Reasons { state, common: BTreeMap::new() }
     }
 
-    /// Why a task isn't running: what its node says, or why it has none. Empty if there is nothing to say.
+    /// Returns why a task isn't running: the message from its node, or the reason why it has no node. May be
+    /// empty.
     pub fn of(&mut self, task: &'a Task) -> String {
         if !self.state.is_waiting(task) {
             return task.observed.message.clone();
@@ -39,12 +39,12 @@ impl<'a> Reasons<'a> {
     }
 }
 
-/// Why one task isn't running.
+/// Returns why a single task isn't running. May be empty.
 pub fn reason(state: &State, task: &Task) -> String {
     Reasons::new(state).of(task)
 }
 
-/// How many tasks of a job may begin now; `None`: all of them.
+/// Returns how many more tasks of a job may start under its `parallelism`. `None` means no limit.
 pub(crate) fn turns(state: &State, workload: &Workload) -> Option<usize> {
     let job = workload.spec.job.as_ref()?;
     let runs = |task: &&Task| !state.is_vacant(task) && !state.is_done(task);
@@ -52,28 +52,28 @@ pub(crate) fn turns(state: &State, workload: &Workload) -> Option<usize> {
     Some(usize::try_from(job.parallelism).unwrap_or(usize::MAX).saturating_sub(running))
 }
 
-/// Why a task waits that is wanted and that nobody may run; nothing if it is about to be placed.
+/// Explains why a task is pending. Returns `None` if the task is about to be placed.
 pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
     if let Some(checkpoint) = &task.suspended {
         return Some(suspended(state, checkpoint));
     }
     let workload = state.workload(&task.id.workload)?;
     if let Some(job) = workload.spec.job.as_ref().filter(|_| turns(state, workload) == Some(0)) {
-        return Some(format!("waits for its turn: {} at a time", job.parallelism));
+        return Some(format!("queued: the job's parallelism is {}", job.parallelism));
     }
     let needs = Needs::to_start(state, &task.id, &workload.spec, &start(state, task, workload));
     if let Some(home) = needs.home.as_ref().filter(|home| !state.is_ready(&home.node)) {
-        let volume = home.volume.as_ref().map(|volume| format!(": volume {volume} is there"));
+        let volume = home.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
         let failover = why_no_failover(state, task).unwrap_or_default();
         return Some(format!(
-            "waits for {}, which is lost{}{failover}",
+            "waiting for {}, which is lost{}{failover}",
             home.node,
             volume.unwrap_or_default()
         ));
     }
     let mut room = Room::new(state);
     let constraints = Constraints::new(&room, &workload.name, needs);
-    let waits_for = |node| format!("waits for tasks to leave {node}");
+    let waits_for = |node| format!("waiting for tasks to leave {node}");
     if let Some((node, when)) = constraints.hold_nominated(&mut room, task) {
         return (when != When::Now).then(|| waits_for(node));
     }
@@ -86,15 +86,16 @@ pub(crate) fn why_waits(state: &State, task: &Task) -> Option<String> {
     }
     let volume = constraints.needs.home.as_ref().and_then(|home| home.volume.as_ref());
     let remedy =
-        volume.map(|volume| format!("; `clusterctl volume move {volume} --to NODE` lets it start elsewhere"));
+        volume.map(|volume| format!("; run `clusterctl volume move {volume} --to NODE` to start it on another node"));
     Some(format!(
-        "no node can take it: {}{}",
+        "unschedulable: {}{}",
         Ranking::new(&room, constraints).tally(),
         remedy.unwrap_or_default()
     ))
 }
 
-/// Why a task with replicated volumes doesn't fail over, and what the user can do.
+/// Returns a message suffix that explains why a task with replicated volumes hasn't failed over, and what the
+/// user can do.
 fn why_no_failover(state: &State, task: &Task) -> Option<String> {
     let group = VolumeGroup::of_slot(state, &task.id)
         .filter(|group| group.policy().is_some() || group.has_replicas())?;
@@ -102,17 +103,17 @@ fn why_no_failover(state: &State, task: &Task) -> Option<String> {
         Ok(replica) => {
             let (node, task) = (&replica.node, &task.id);
             return Some(format!(
-                "; `clusterctl volume failover {task}` continues from the replica on {node} at once"
+                "; run `clusterctl volume failover {task}` to fail over to the replica on {node} now"
             ));
         }
         Err(blocker) => blocker,
     };
     let remedy = match blocker {
         FailoverBlocker::TooFarBehind { .. } => {
-            format!("; `clusterctl volume failover {}` accepts that loss", task.id)
+            format!("; run `clusterctl volume failover {}` to accept the data loss", task.id)
         }
         FailoverBlocker::NoCompleteReplica => {
-            "; `clusterctl get volumes` lists older data, if there is any".into()
+            "; run `clusterctl get volumes` to check for older data".into()
         }
         FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
     };
@@ -122,11 +123,11 @@ fn why_no_failover(state: &State, task: &Task) -> Option<String> {
 fn suspended(state: &State, checkpoint: &CheckpointName) -> String {
     if state.checkpoint(checkpoint).is_some_and(|found| !found.deleted) {
         return format!(
-            "stopped by checkpoint {checkpoint}; `clusterctl checkpoint restore {checkpoint}` lets it go on"
+            "stopped by checkpoint {checkpoint}; run `clusterctl checkpoint restore {checkpoint}` to resume it"
         );
     }
     format!(
-        "stopped by checkpoint {checkpoint}, which was deleted; restore another one of it, or scale its workload \
-         down and up again"
+        "stopped by checkpoint {checkpoint}, which was deleted; restore another checkpoint of the task, or scale its workload \
+        down and up again"
     )
 }

@@ -1,4 +1,5 @@
-//! Checkpoints that take too long, those that policies ask for, and those that are too many.
+//! Plans checkpoints: fails those that time out, takes those that a policy schedules, and deletes those
+//! beyond retention.
 
 use super::Plan;
 use crate::checkpoints::{chain, is_at_hand, surplus};
@@ -12,20 +13,20 @@ use dray_model::{Checkpoint, CheckpointPhase, Desired, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Gives up what has had its time.
+/// Fails checkpoints that have exceeded their deadline.
 pub(super) fn plan_ends(state: &State, now_ms: u64, plan: &mut Plan) {
     let taking = state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking);
     for late in taking.filter(|c| c.deadline_ms <= now_ms) {
         let limit = Duration::from_millis(late.deadline_ms.saturating_sub(late.created_ms));
-        let failure = format!("{} has not taken it within {}", late.node, humantime::format_duration(limit));
-        plan.push(Op::FailCheckpoint { name: late.name.clone(), failure }, "its time is up");
+        let failure = format!("timed out on {} after {}", late.node, humantime::format_duration(limit));
+        plan.push(Op::FailCheckpoint { name: late.name.clone(), failure }, "deadline exceeded");
     }
 }
 
-/// The checkpoints that policies have made, by task, the newest last.
+/// Checkpoints created by a policy, grouped by task, newest last.
 type Made<'a> = BTreeMap<&'a TaskId, Vec<&'a Checkpoint>>;
 
-/// Takes what policies ask for, one at a time on each node.
+/// Starts the periodic checkpoints that are due, at most one at a time per node.
 pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
     let all = made(state);
     let mut busy = busy(state);
@@ -39,8 +40,8 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
     }
 }
 
-/// Deletes what policies have made of tasks that are gone, and what is more than they keep. What can't be restored now
-/// neither counts nor goes.
+/// Deletes policy-created checkpoints of deleted tasks, and those beyond the policy's `keep` count.
+/// Checkpoints that can't currently be restored don't count towards `keep` and aren't pruned for it.
 pub(super) fn plan_surplus(state: &State, plan: &mut Plan) {
     let restored: BTreeSet<_> = state.restoring().map(|(_, checkpoint)| checkpoint).collect();
     let mut delete = |checkpoint: &Checkpoint, reason: String| {
@@ -49,7 +50,7 @@ pub(super) fn plan_surplus(state: &State, plan: &mut Plan) {
         }
     };
     for orphan in of_policies(state).filter(|c| !is_own(state, c)) {
-        delete(orphan, format!("task {} is gone", orphan.subject.task));
+        delete(orphan, format!("task {} no longer exists", orphan.subject.task));
     }
     let all = made(state);
     for (task, policy) in under_policies(state) {
@@ -57,15 +58,15 @@ pub(super) fn plan_surplus(state: &State, plan: &mut Plan) {
         let ready: Vec<_> = made.filter(|c| c.is_ready() && is_at_hand(state, c)).collect();
         let surplus = ready.len().saturating_sub(policy.keep as usize);
         for oldest in ready.into_iter().take(surplus) {
-            delete(oldest, format!("its workload's policy keeps {}", policy.keep));
+            delete(oldest, format!("the workload's checkpoint policy keeps only {}", policy.keep));
         }
     }
 }
 
-/// Lets go who has a file and isn't to have it.
+/// Releases checkpoint files on nodes that no longer need to hold them.
 pub(super) fn plan_releases(state: &State, plan: &mut Plan) {
     if !surplus(state).is_empty() {
-        plan.push(Op::ReleaseFiles, "all that are to have them do");
+        plan.push(Op::ReleaseFiles, "all intended holders have the checkpoint files");
     }
 }
 
@@ -79,7 +80,7 @@ fn of_policies(state: &State) -> impl Iterator<Item = &Checkpoint> {
     state.checkpoints().values().filter(|c| c.reason == Origin::Policy && !c.deleted)
 }
 
-/// Whether its task is there still, and not another one of that name.
+/// Whether the checkpoint's task still exists and hasn't been replaced by a newer task of the same name.
 fn is_own(state: &State, checkpoint: &Checkpoint) -> bool {
     state.task(&checkpoint.subject.task).is_some_and(|task| task.created_ms <= checkpoint.created_ms)
 }
@@ -92,13 +93,14 @@ fn made(state: &State) -> Made<'_> {
     made
 }
 
-/// The nodes that are at a checkpoint that a policy asked for.
+/// Returns the nodes that are currently taking a periodic checkpoint.
 fn busy(state: &State) -> BTreeSet<&NodeName> {
     let taking = state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking);
     taking.filter(|c| c.reason == Origin::Policy).map(|c| &c.node).collect()
 }
 
-/// Whether it is time: since the last attempt, or since the task began to run.
+/// Whether the checkpoint interval has elapsed since the last attempt or, if there was none, since the task
+/// started running.
 fn is_due(task: &Task, policy: CheckpointPolicy, made: &[&Checkpoint], now_ms: u64) -> bool {
     let runs = task.desired == Desired::Run && task.observed.phase == TaskPhase::Running;
     let every_ms = u64::try_from(policy.interval.as_millis()).unwrap_or(u64::MAX);
@@ -106,7 +108,7 @@ fn is_due(task: &Task, policy: CheckpointPolicy, made: &[&Checkpoint], now_ms: u
     runs && since_ms.saturating_add(every_ms) <= now_ms
 }
 
-/// Says whether one can be taken now.
+/// Plans a task's next periodic checkpoint. Returns `false` if none can be taken now.
 fn plan_next(
     state: &State,
     task: &Task,
@@ -125,11 +127,12 @@ fn plan_next(
         base,
         origin: Origin::Policy,
     };
-    plan.push_for(&task.id, op, "its workload's policy");
+    plan.push_for(&task.id, op, "due by the workload's checkpoint policy");
     true
 }
 
-/// What the next builds on: the last, if it is of the same task on the same node, and the chain isn't too long.
+/// Returns the base for an incremental checkpoint: the last ready checkpoint, if it has the task's current
+/// revision and node and its chain isn't too long.
 fn base(
     state: &State,
     task: &Task,

@@ -1,5 +1,6 @@
-//! Replicas of consistency groups: finds nodes for those that are wanted, gives up those that aren't, warns of those that are
-//! behind, and fails tasks over to them. An idle group leaves its node the same way: it is replicated, and the replica is promoted.
+//! Plans volume replication for consistency groups: places required replicas, removes unneeded ones, reports
+//! replication lag, and fails tasks over to replicas. An idle group leaves its node the same way: it is
+//! replicated, and the replica is promoted.
 
 use super::{Config, Plan};
 use crate::command::Op;
@@ -11,11 +12,13 @@ use dray_model::spec::NodeLossPolicy;
 use dray_model::{Liveness, Node};
 use std::collections::BTreeMap;
 
-/// Lets tasks go on from their replicas. Whoever has chosen `restart` doesn't want to wait for the node to come back.
+/// Fails tasks on lost nodes over to their volume replicas. With `onNodeLoss: restart`, failover doesn't wait
+/// for the node to return.
 pub(super) fn plan_failovers(state: &State, now_ms: u64, config: &Config, plan: &mut Plan) {
     let lost = state.nodes().values().filter(|node| node.liveness == Liveness::Lost && !state.has_left(node));
     for node in lost {
-        // Also those that aren't on the node any more, but wait for it because their volumes are there.
+        // Includes tasks that are no longer assigned to the node but wait for it because it holds their
+        // volumes.
         let slots = state.volumes().on_node(&node.name).filter(|volume| !volume.id.is_left_behind());
         for task in slots.filter_map(|volume| state.task(&volume.id.task)) {
             let chosen = state.workload(&task.id.workload).and_then(|workload| workload.spec.on_node_loss);
@@ -34,7 +37,7 @@ pub(super) fn plan_failovers(state: &State, now_ms: u64, config: &Config, plan: 
 pub(super) fn plan_copies(room: &mut Room<'_>, now_ms: u64, config: &Config, plan: &mut Plan) {
     let state = room.state();
     let mut planner = ReplicaPlanner { state, room, now_ms, config, plan, counts: None };
-    // While a primary is lost, its replicas stay as they are: they may be all that is left.
+    // While a primary's node is lost, leave its replicas untouched: they may be the only remaining data.
     for group in VolumeGroup::all(state).filter(|group| state.is_ready(&group.first().node)) {
         planner.plan_replica(&group);
     }
@@ -50,7 +53,7 @@ struct ReplicaPlanner<'a, 'p> {
     now_ms: u64,
     config: &'p Config,
     plan: &'p mut Plan,
-    /// How many replicas each node keeps, with those of this plan. Counted when first needed.
+    /// Number of volume replicas on each node, including planned ones. Computed lazily.
     counts: Option<BTreeMap<&'a NodeName, usize>>,
 }
 
@@ -58,7 +61,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
     fn plan_replica(&mut self, group: &VolumeGroup<'a>) {
         let id = &group.first().id;
         let workload = self.state.workload(&id.task.workload);
-        // The replica of a deleted workload's volume stays as long as the volume.
+        // After a workload is deleted, a volume's replica is kept as long as the volume.
         let has_no_workload = !id.is_left_behind() && workload.is_none();
         let is_being_deleted = workload.is_some_and(|workload| workload.deleting);
         if is_being_deleted || (group.must_leave() && group.is_idle() && self.plan_move(group)) {
@@ -67,14 +70,15 @@ impl<'a> ReplicaPlanner<'a, '_> {
         if group.policy().is_some() {
             self.plan_wanted(group);
         } else if !has_no_workload && (group.has_replicas() || group.first().replication_error.is_some()) {
-            self.push(group, Op::EndCopy { id: id.clone() }, "one copy is wanted");
+            self.push(group, Op::EndCopy { id: id.clone() }, "replication is disabled");
         }
     }
 
-    /// Takes an idle group one step towards another node. Returns false if no node can take the group.
+    /// Plans the next step of migrating an idle group to another node. Returns `false` if no node can hold
+    /// the group.
     fn plan_move(&mut self, group: &VolumeGroup<'a>) -> bool {
         let id = group.first().id.clone();
-        let reason = format!("it leaves {}", group.first().node);
+        let reason = format!("migrating the volume off {}", group.first().node);
         if !self.target(group).is_some_and(|node| group.may_move_to(node)) {
             let Some(node) = self.choose(group, |node| group.may_move_to(node)) else { return false };
             self.push(group, Op::CopyVolume { id, node }, reason);
@@ -84,7 +88,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         true
     }
 
-    /// Keeps a replica on a node that can hold it, and says why if the replica is missing or too far behind.
+    /// Keeps a replica on a usable node, and records an error if the replica is missing or lags too far
+    /// behind.
     fn plan_wanted(&mut self, group: &VolumeGroup<'a>) {
         let (id, target) = (group.first().id.clone(), self.target(group));
         let is_usable = |node: &Node| {
@@ -97,22 +102,23 @@ impl<'a> ReplicaPlanner<'a, '_> {
             && let Some(node) = self.choose(group, |node| node.is_open() && group.fits(node))
         {
             let reason = match target {
-                Some(old) => format!("{} is lost, drained or short of disk space", old.name),
-                None => "two copies are wanted".into(),
+                Some(old) => format!("{} is lost, draining or low on disk space", old.name),
+                None => "the volume needs a replica".into(),
             };
             return self.push(group, Op::CopyVolume { id, node }, reason);
         }
         if group.first().replication_error.is_none()
             && let Some(reason) = self.problem(group)
         {
-            self.push(group, Op::NoteReplicationError { id, reason }, "its replica is behind");
+            self.push(group, Op::NoteReplicationError { id, reason }, "the volume replica is missing or lagging");
         }
     }
 
-    /// What is wrong with a replica, as far as the log shows it. Agents report the errors of transfers.
+    /// Returns a replication problem that is visible in the cluster state. Transfer errors are reported by
+    /// the agents instead.
     fn problem(&self, group: &VolumeGroup<'a>) -> Option<String> {
         let Some(target) = self.target(group) else {
-            return Some("no other open node has the disk capacity for a replica".into());
+            return Some("no other schedulable node has enough disk space for a replica".into());
         };
         let lag = VolumeGroup::lag(group.complete_replica()?, self.now_ms);
         (lag > group.policy()?.max_lag).then(|| match target.liveness {
@@ -132,7 +138,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         self.state.node(group.replica_node()?)
     }
 
-    /// The best node for a replica: one that could run the task, that has a part of the replica, and that keeps the fewest.
+    /// Chooses the node for a replica. Prefers nodes that could run the task, then those with a partial
+    /// replica, then those with the fewest replicas.
     fn choose(&mut self, group: &VolumeGroup<'a>, is_eligible: impl Fn(&Node) -> bool) -> Option<NodeName> {
         let state = self.state;
         let counts = self.counts.get_or_insert_with(|| count_replicas(state));

@@ -1,8 +1,8 @@
-//! Empties nodes that are being drained: moves what runs, one by one, and
-//! starts anew elsewhere what isn't running anyway. And forgets those that were
-//! deleted.
+//! Drains nodes: live-migrates running tasks one at a time, and restarts tasks that aren't running on other
+//! nodes. Also removes deleted nodes.
 //!
-//! The largest task goes first: as long as there is room for it. One that can't be moved is tried a few times, and then left.
+//! The largest task migrates first, while there is still capacity for it. A task whose migration fails is
+//! retried a few times and then left on the node.
 
 use super::{Config, Plan};
 use crate::command::Op;
@@ -42,7 +42,7 @@ pub(super) fn plan_moves<'a>(
     }
 }
 
-/// Has the log say once that a node is empty, or which tasks can't leave it.
+/// Records in the Raft log, once, that a drain has finished, along with the tasks that can't leave the node.
 fn plan_end(room: &Room<'_>, node: &Node, plan: &mut Plan) {
     let state = room.state();
     let arrives = state.migrations().values().any(|m| m.target == node.name && m.is_undecided());
@@ -51,18 +51,19 @@ fn plan_end(room: &Room<'_>, node: &Node, plan: &mut Plan) {
     }
     let DrainPlan { moving, blocked } = plan_drain(room.clone(), &node.name);
     if moving.is_empty() && node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect()) {
-        plan.push(Op::SettleDrain { node: node.name.clone(), blocked }, "nothing more can move");
+        plan.push(Op::SettleDrain { node: node.name.clone(), blocked }, "no more tasks can migrate");
     }
 }
 
-/// Forgets nodes that were deleted.
+/// Removes the records of deleted nodes.
 pub(super) fn plan_removals(state: &State, plan: &mut Plan) {
     for node in state.nodes().values().filter(|node| state.has_left(node)) {
-        plan.push(Op::RemoveNode { node: node.name.clone() }, "it was deleted and is lost");
+        plan.push(Op::RemoveNode { node: node.name.clone() }, "the node was deleted and is lost");
     }
 }
 
-/// Moves a task to the best node that has room left; says whether it can.
+/// Plans a task's migration to the best node with free capacity. Returns `false` if the task can't migrate
+/// now.
 fn plan_move<'a>(
     room: &mut Room<'a>,
     spares: &mut Spares<'a>,
@@ -89,20 +90,20 @@ fn plan_move<'a>(
     true
 }
 
-/// How many of a node's tasks are on their way to another.
+/// Counts the in-progress migrations off a node.
 fn moving(state: &State, node: &NodeName) -> usize {
     let busy = |m: &&Migration| m.source == *node && m.phase < MigrationPhase::Resumed;
     state.migrations().values().filter(busy).count()
 }
 
-/// A task that has failed or waits to be started again has nothing to carry
-/// over: it is stopped here, and placed on another node once it has ended.
+/// Stops tasks that have failed or are in restart backoff. They have no state to migrate, and are placed on
+/// another node once stopped.
 fn plan_cold_moves(state: &State, node: &Node, plan: &mut Plan) {
     let idle = |task: &&Task| {
         task.desired == Desired::Run && task.migration.is_none() && has_nothing_to_carry(state, task)
     };
     for task in state.tasks_on(&node.name).filter(idle) {
-        let reason = format!("drain of {}; it isn't running", node.name);
+        let reason = format!("drain of {}; the task isn't running", node.name);
         plan.push_for(&task.id, Op::StopTask { task: task.id.clone() }, reason);
     }
 }

@@ -1,4 +1,5 @@
-//! Jobs: begins runs that are due, notes how they end, and deletes jobs that were kept for long enough.
+//! Plans jobs and cron jobs: starts runs that are due, records their outcome, and deletes finished jobs after
+//! their TTL.
 
 use super::Plan;
 use crate::command::Op;
@@ -11,7 +12,8 @@ use dray_model::update::Failure;
 use dray_model::{Desired, Task, TaskPhase, Workload};
 use std::time::Duration;
 
-/// How long a node may try to start a task. It may only lack something for a moment; or the command isn't in the image.
+/// How long a node may retry starting a job's task before the run fails. The cause may be transient, or
+/// permanent such as a command missing from the image.
 const START_PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
@@ -29,7 +31,7 @@ pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
     }
 }
 
-/// Ends a run once it is known how it went.
+/// Finishes a job run once its outcome is known.
 fn plan_end(state: &State, workload: &Workload, run: &Run, now_ms: u64, plan: &mut Plan) {
     let tasks: Vec<&Task> = state.wanted_of(workload).collect();
     let failure = tasks.iter().find_map(|task| why_failed(state, task, now_ms)).or_else(|| {
@@ -40,15 +42,15 @@ fn plan_end(state: &State, workload: &Workload, run: &Run, now_ms: u64, plan: &m
     if failure.is_none() && done < workload.slots().len() {
         return;
     }
-    let reason = failure.as_ref().map_or_else(|| "all of its tasks have succeeded".into(), |f| f.why.clone());
+    let reason = failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.why.clone());
     let (name, revision) = (workload.name.clone(), workload.revision);
     plan.push(Op::EndRun { workload: name, revision, failure: failure.map(Box::new) }, reason);
-    // Nothing begins or places what has just ended.
+    // Keep later planners from creating or placing tasks of the finished run.
     let slots = workload.slots().into_iter();
     plan.tasks.extend(slots.map(|slot| TaskId { workload: workload.name.clone(), slot }));
 }
 
-/// Whether a task has failed for good, and its job with it.
+/// Returns the failure if a task has failed permanently, which fails its job.
 fn why_failed(state: &State, task: &Task, now_ms: u64) -> Option<Failure> {
     let Observed { phase, last_exit, restarts, message, turned_ms, .. } = &task.observed;
     let tried = Duration::from_millis(now_ms.saturating_sub(*turned_ms));
@@ -58,8 +60,8 @@ fn why_failed(state: &State, task: &Task, now_ms: u64) -> Option<Failure> {
     let exit = last_exit.filter(|exit| state.is_done(task) && !exit.success())?;
     let again = match restarts {
         0 => String::new(),
-        1 => ", after it was started again once".into(),
-        restarts => format!(", after it was started again {restarts} times"),
+        1 => " after 1 restart".into(),
+        restarts => format!(" after {restarts} restarts"),
     };
     let how = if message.is_empty() { format!("exited with code {}", exit.code) } else { message.clone() };
     Some(failure(&task.id, format!("{how}{again}")))
@@ -69,15 +71,15 @@ fn failure(task: &TaskId, why: String) -> Failure {
     Failure { task: task.clone(), why, said: String::new() }
 }
 
-/// Why a run has failed although its tasks still work.
+/// Returns a failure message if a run has exceeded its `activeDeadline`.
 fn too_long(workload: &Workload, run: &Run, now_ms: u64) -> Option<String> {
     let deadline = workload.spec.job.as_ref()?.active_deadline?;
     let passed = Duration::from_millis(now_ms.saturating_sub(run.began_ms));
     (passed >= deadline)
-        .then(|| format!("not done within the deadline of {}", humantime::format_duration(deadline)))
+        .then(|| format!("exceeded its deadline of {}", humantime::format_duration(deadline)))
 }
 
-/// Deletes a job that a user wanted to be kept only for a while. Its volumes stay.
+/// Deletes a finished job once its `ttlAfterFinished` has expired. The job's volumes are kept.
 fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Plan) {
     let ttl_after_finished = workload.spec.job.as_ref().and_then(|job| job.ttl_after_finished);
     let Some(ttl_after_finished) = ttl_after_finished.filter(|_| workload.spec.cron.is_none()) else {
@@ -85,14 +87,14 @@ fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Pla
     };
     if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= ttl_after_finished {
         let (name, etag) = (workload.name.clone(), Some(workload.etag.clone()));
-        let reason = format!("it ended {} ago", humantime::format_duration(ttl_after_finished));
+        let reason = format!("the job finished {} ago", humantime::format_duration(ttl_after_finished));
         plan.push(Op::DeleteWorkload { name, etag, volumes: false }, reason);
     }
 }
 
-/// Begins the last run that is due, or leaves it out.
+/// Starts or skips the most recent due run of a cron job.
 fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan) {
-    // It was checked when it was applied.
+    // The schedule was validated when the workload was applied.
     let Some(due_ms) = Schedule::of(cron).ok().and_then(|schedule| schedule.last(now_ms)) else { return };
     if due_ms <= workload.scheduled_ms {
         return;
@@ -100,28 +102,28 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
     let name = workload.name.clone();
     let late = Duration::from_millis(now_ms - due_ms);
     let why = if cron.suspended {
-        Some("it is suspended".into())
+        Some("the cron job is suspended".into())
     } else if late > cron.starting_deadline {
         let late = humantime::format_duration(Duration::from_secs(late.as_secs()));
-        Some(format!("it is {late} late: there was no scheduler that led"))
+        Some(format!("the run is {late} late because the cluster had no leader"))
     } else if workload.is_at_work() && cron.concurrency_policy == ConcurrencyPolicy::Forbid {
-        Some("the last run hasn't ended".into())
+        Some("the previous run is still active".into())
     } else {
         None
     };
     match why {
         Some(why) => plan.push(Op::SkipRun { workload: name, due_ms, why: why.clone() }, why),
-        None => plan.push(Op::BeginRun { workload: name, due_ms }, "its time has come"),
+        None => plan.push(Op::BeginRun { workload: name, due_ms }, "the run is due"),
     }
 }
 
-/// Ends the tasks of an earlier run once another one has begun: they are placed again for it.
+/// Stops the tasks of an earlier run once a new run has started. They are then placed again for the new run.
 fn plan_former(state: &State, workload: &Workload, plan: &mut Plan) {
     let is_former = |task: &&Task| {
         task.revision != workload.revision && task.desired == Desired::Run && !state.is_vacant(task)
     };
     for task in state.wanted_of(workload).filter(is_former) {
         let op = Op::StopTask { task: task.id.clone() };
-        plan.push_for(&task.id, op, format!("run {} has begun", workload.revision));
+        plan.push_for(&task.id, op, format!("superseded by run {}", workload.revision));
     }
 }

@@ -1,5 +1,5 @@
-//! A node for every task that nobody may run and that is wanted: new ones,
-//! replaced ones whose old revision has ended, and those of lost nodes.
+//! Assigns a node to every pending task: new tasks, replaced tasks whose old revision has stopped, and tasks
+//! of lost nodes.
 
 use super::Plan;
 use crate::checkpoints::start;
@@ -10,12 +10,14 @@ use crate::state::State;
 use dray_model::{Task, TaskPhase, Workload};
 use std::cmp::Reverse;
 
-/// How many nodes one plan may rank for the tasks of one workload that need a ranking each. The rest follow in the next plan.
+/// Maximum number of nodes that one plan scores for a workload whose tasks each need a fresh ranking.
+/// Remaining tasks go into the next plan.
 const RANKED_MAX: usize = 20_000;
 
 pub(super) fn plan_placements<'a>(room: &mut Room<'a>, plan: &mut Plan) {
     for workload in by_priority(room.state()) {
-        // No node fits, or the best one is silent. Capacity that is being freed for such a task isn't given to a later one.
+        // For these tasks no node fits, or the best one is silent. Reserve capacity that is being freed, so
+        // that later tasks don't take it.
         for constraints in place_vacant(workload, room, plan) {
             room.remove_stopping();
             if constraints.hold(room).is_none() && constraints.needs.home.is_none() {
@@ -25,14 +27,15 @@ pub(super) fn plan_placements<'a>(room: &mut Room<'a>, plan: &mut Plan) {
     }
 }
 
-/// The workloads that may have waiting tasks, in the order in which they are placed. One that follows others comes after them.
+/// Returns the workloads that may have pending tasks, in placement order: highest priority first, and within
+/// a priority, those with `affinity.with` last.
 pub(crate) fn by_priority(state: &State) -> Vec<&Workload> {
     let mut all: Vec<_> = state.unsettled().collect();
     all.sort_by_key(|one| (Reverse(one.spec.priority), !one.spec.template.affinity.with.is_empty()));
     all
 }
 
-/// The tasks of a workload that are to be placed now, with what each needs.
+/// Returns a workload's tasks that should be placed now, each with its requirements.
 pub(crate) fn due<'a>(state: &'a State, workload: &'a Workload) -> impl Iterator<Item = (&'a Task, Needs)> {
     let waiting = state.waiting_of(workload).take(turns(state, workload).unwrap_or(usize::MAX));
     let needs =
@@ -40,11 +43,11 @@ pub(crate) fn due<'a>(state: &'a State, workload: &'a Workload) -> impl Iterator
     waiting.filter(|task| task.suspended.is_none()).map(move |task| (task, needs(task)))
 }
 
-/// Returns the constraints of the first tasks that found no node.
+/// Places a workload's pending tasks, and returns the constraints of the first few that fit on no node.
 fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -> Vec<Constraints> {
     const UNPLACED_MAX: usize = 16;
-    // Tasks of a workload differ only in what they left behind and what they
-    // go on from: rank the nodes once for those without either.
+    // A workload's tasks differ only in leftovers from migrations, checkpoints to restore and pinned nodes.
+    // Rank the nodes once for all tasks with none of these.
     let mut common: Option<Ranking<'a>> = None;
     let (state, mut unplaced, mut ranked) = (room.state(), Vec::new(), 0);
     for (task, needs) in due(state, workload) {
@@ -82,8 +85,8 @@ fn place_vacant<'a>(workload: &Workload, room: &mut Room<'a>, plan: &mut Plan) -
 
 fn reason(task: &Task) -> String {
     match (&task.node, task.observed.phase) {
-        (None, _) => "it is new".into(),
-        (Some(_), TaskPhase::Stopped) => "its last instance has ended".into(),
+        (None, _) => "new task".into(),
+        (Some(_), TaskPhase::Stopped) => "the previous instance has stopped".into(),
         (Some(node), _) => format!("{node} is lost"),
     }
 }

@@ -1,6 +1,5 @@
-//! Migrations that wait for their turn. Those of a node, and those of a link,
-//! go in the order in which they were asked for, so that none waits for ever.
-//! What waits for its link alone lets others use its nodes meanwhile.
+//! The migration queue. Migrations that share a node or link start in request order, so that none starves. A
+//! migration that waits only for its link doesn't block other migrations from using its nodes.
 
 use super::{Config, Plan};
 use crate::command::Op;
@@ -12,12 +11,12 @@ use std::collections::BTreeSet;
 
 pub(super) fn plan_turns(state: &State, config: &Config, plan: &mut Plan) {
     let mut busy = moves::under_way(state);
-    // Sites for which an earlier move waits.
+    // Nodes and links that an earlier migration is queued for.
     let mut waited_for: BTreeSet<Site<'_>> = BTreeSet::new();
     for members in waiting(state) {
         let Some(first) = members.first() else { continue };
         if let Some(failure) = obstacle(state, &members) {
-            plan.push(Op::AbortMigration { id: first.id, failure }, "it can't begin any more");
+            plan.push(Op::AbortMigration { id: first.id, failure }, "the migration can no longer start");
             continue;
         }
         let sites = moves::sites(members.iter().copied());
@@ -30,7 +29,7 @@ pub(super) fn plan_turns(state: &State, config: &Config, plan: &mut Plan) {
             waited_for.extend(sites.into_iter().filter(|site| !links_only || site.is_link()));
             continue;
         }
-        plan.push(turn(first.id, &sites, config), "it is its turn");
+        plan.push(turn(first.id, &sites, config), "next in the migration queue");
         sites.into_iter().for_each(|site| *busy.entry(site).or_insert(0) += 1);
     }
 }
@@ -52,9 +51,9 @@ fn waiting(state: &State) -> impl Iterator<Item = Vec<&Migration>> {
     moves::undecided(state).into_iter().filter(waits)
 }
 
-/// Why a move that was possible when it was asked for no longer is.
+/// Returns the reason why a queued migration group can no longer start, if any.
 fn obstacle(state: &State, members: &[&Migration]) -> Option<String> {
     let closed = |m: &&&Migration| state.node(&m.target).is_none_or(|node| !node.is_open());
     let closed = members.iter().find(closed)?;
-    Some(format!("{} takes no tasks any more", closed.target))
+    Some(format!("{} no longer accepts tasks", closed.target))
 }

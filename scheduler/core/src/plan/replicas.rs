@@ -1,4 +1,5 @@
-//! A task in each slot that is wanted: fills what is missing, ends what is surplus, forgets what has ended.
+//! Keeps one task in each desired slot: creates missing tasks, stops surplus ones, and removes them once
+//! stopped.
 
 use super::Plan;
 use crate::command::Op;
@@ -13,14 +14,14 @@ pub(super) fn plan_slots(state: &State, plan: &mut Plan) {
         plan_missing(state, workload, plan);
         if workload.deleting && state.tasks_of(&workload.name).next().is_none() {
             let op = Op::RemoveWorkload { name: workload.name.clone() };
-            plan.push(op, "it was deleted and its tasks are gone");
+            plan.push(op, "the workload was deleted and has no tasks left");
         }
     }
 }
 
 fn plan_surplus(state: &State, workload: &Workload, plan: &mut Plan) {
     let reason = surplus_reason(workload);
-    // What has ended of a job is kept for its logs.
+    // Keep the exited tasks of a finished job for their logs.
     let is_kept = |task: &Task| workload.is_over() && task.observed.phase == TaskPhase::Exited;
     let surplus = state.tasks_of(&workload.name).rev().filter(|task| !workload.wants(task.id.slot));
     surplus.filter(|task| !is_kept(task)).for_each(|task| plan_end(state, task, &reason, plan));
@@ -35,21 +36,21 @@ fn plan_missing(state: &State, workload: &Workload, plan: &mut Plan) {
         if !is_filled && !plan.is_full() {
             let id = TaskId { workload: workload.name.clone(), slot };
             let op = Op::CreateTask { workload: workload.name.clone(), slot };
-            plan.push_for(&id, op, format!("its workload wants {}", slots.len()));
+            plan.push_for(&id, op, format!("desired task count is {}", slots.len()));
         }
     }
 }
 
 fn surplus_reason(workload: &Workload) -> String {
     match workload.spec.kind {
-        _ if workload.deleting => "its workload is being deleted".into(),
-        WorkloadKind::Service => format!("its workload wants only {}", workload.wanted()),
-        WorkloadKind::Daemon => "its workload has nothing to do on its node".into(),
-        WorkloadKind::Job | WorkloadKind::Cron => "its job is over".into(),
+        _ if workload.deleting => "the workload is being deleted".into(),
+        WorkloadKind::Service => format!("desired task count is only {}", workload.wanted()),
+        WorkloadKind::Daemon => "the daemon workload no longer applies to the node".into(),
+        WorkloadKind::Job | WorkloadKind::Cron => "the job has finished".into(),
     }
 }
 
-/// Forgets a task that nobody may run; asks its owner to end it otherwise.
+/// Removes a task that no node may run, or else asks its node to stop it.
 fn plan_end(state: &State, task: &Task, reason: &str, plan: &mut Plan) {
     if state.is_vacant(task) {
         plan.push_for(&task.id, Op::RemoveTask { task: task.id.clone() }, reason);

@@ -1,16 +1,16 @@
-//! New revisions: a workload's tasks are replaced a few at a time, the highest slot first, and the next ones only when those
-//! before have been ready for a while.
+//! Rolling updates: replaces a workload's tasks in batches, highest slot first. The next batch starts only
+//! when the previous one is steady, meaning ready for `minReady`.
 //!
 //! ```text
 //! a new revision --> replace <--> wait --all tasks are steady--> settled
-//!                       |-----------'--a new task fails--> the old revision comes back, or the update stops
+//!                       |-----------'--a new task fails--> roll back to the old revision, or pause the update
 //! ```
 //!
-//! With `order: startFirst` there are some more tasks as long as the update goes on. They are made first, and none of the others is
-//! replaced before they are steady.
+//! With `order: startFirst`, surge tasks run for the duration of the update. They are created first, and no
+//! other task is replaced until they are steady.
 //!
-//! Where nothing worked before there is no [`Rollout`]: then a task
-//! that runs counts as steady, and no update fails.
+//! If no earlier revision was working, there is no [`Rollout`]. A running task then counts as steady, and the
+//! update can't fail.
 
 use super::Plan;
 use crate::command::Op;
@@ -32,18 +32,18 @@ pub(super) fn plan_updates<'a>(state: &'a State, spares: &mut Spares<'a>, now_ms
 
 fn plan_update<'a>(update: &Update<'a>, spares: &mut Spares<'a>, plan: &mut Plan) {
     let (name, revision) = (update.workload.name.clone(), update.workload.revision);
-    // Without tasks beside them, this would mean that none is ever replaced.
+    // Without surge tasks, a disruption budget of 0 would block every replacement, so it is ignored.
     let may_not = update.workload.spec.max_unavailable == Some(0) && update.workload.extra() == 0;
     match update.next() {
         Next::Wait => {}
         Next::Replace(tasks) => {
             for task in tasks.into_iter().filter(|task| may_not || spares.take(task)) {
-                let reason = format!("revision {revision} is wanted");
+                let reason = format!("updating to revision {revision}");
                 plan.push_for(&task.id, Op::StopTask { task: task.id.clone() }, reason);
             }
         }
         Next::Settle => {
-            plan.push(Op::SettleUpdate { workload: name, revision }, "all of its tasks are ready")
+            plan.push(Op::SettleUpdate { workload: name, revision }, "all tasks are ready")
         }
         Next::Fail(failure) => {
             let reason = format!("{}: {}", failure.task, failure.why);
@@ -53,29 +53,29 @@ fn plan_update<'a>(update: &Update<'a>, spares: &mut Spares<'a>, plan: &mut Plan
     }
 }
 
-/// What to do next about an update.
+/// The next action in a rolling update.
 enum Next<'a> {
-    /// Nothing until something changes, or time has passed.
+    /// Do nothing until the state changes or time passes.
     Wait,
-    /// Ask these tasks to end: they are placed again, at the new revision.
+    /// Stop these tasks, so that they are placed again at the new revision.
     Replace(Vec<&'a Task>),
-    /// It is through.
+    /// The update is complete.
     Settle,
     /// A task of the new revision has failed.
     Fail(Failure),
 }
 
-/// How a slot of a workload stands in an update.
+/// The status of one slot during a rolling update.
 enum Slot<'a> {
-    /// Its task is of an old revision, and can be replaced.
+    /// The task runs an old revision and can be replaced.
     Old { task: &'a Task, ready: bool },
-    /// Its task is of an old revision, serves, and is moving: it is left alone until its migration is over.
+    /// The task runs an old revision and is migrating. It isn't replaced until the migration finishes.
     Moving,
-    /// Its task is on its way to the new revision, or hasn't been ready for long enough.
+    /// The task is being replaced, or hasn't been ready for long enough.
     Young,
-    /// Nothing more is expected of its task.
+    /// The task needs no further action.
     Steady,
-    /// The new revision doesn't work in it.
+    /// The new revision has failed in this slot.
     Failed(Failure),
 }
 
@@ -102,7 +102,7 @@ impl<'a> Update<'a> {
                 Slot::Failed(failure) => return Next::Fail(failure),
                 Slot::Old { task, ready } => old.push((task, ready)),
                 Slot::Moving => {}
-                // A task that is there only for the time of the update needn't be steady in the end.
+                // A surge task doesn't need to be steady for the update to complete.
                 Slot::Steady if !self.is_extra(task) => steady += 1,
                 Slot::Steady => {}
                 Slot::Young => {
@@ -122,25 +122,27 @@ impl<'a> Update<'a> {
         stuck.map_or(next, Next::Fail)
     }
 
-    /// Whether a task of the new revision runs, and is to go on.
+    /// Whether a task is running the new revision and isn't being stopped.
     fn is_tried(&self, task: &Task) -> bool {
         let is_new = task.revision == self.workload.revision && task.desired == Desired::Run;
         is_new && task.observed.phase == TaskPhase::Running
     }
 
-    /// Whether the update has stood still for too long, because a task is ready again and again, but never for long enough.
+    /// Returns a failure if the update has made no progress for too long because a task's readiness keeps
+    /// flapping.
     fn flaps(&self, task: &Task) -> Option<Failure> {
         let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
         let new = self.state.wanted_of(self.workload).filter(|task| task.revision == self.workload.revision);
         let began = new.map(|task| task.observed.since_ms).max()?.max(self.workload.rollout?.since_ms);
         (self.passed(began) >= progress_deadline.saturating_add(min_ready)).then(|| {
             let (within, min_ready) = (format_duration(progress_deadline), format_duration(min_ready));
-            failure(task, &format!("not ready for {min_ready} at a time within {within}"))
+            failure(task, &format!("did not stay ready for {min_ready} within the deadline of {within}"))
         })
     }
 
-    /// Chooses what to replace. What has ended serves nobody: all of it goes at once. What runs goes one after the other, that
-    /// which isn't ready first: it may only be overloaded.
+    /// Chooses the tasks to replace. Tasks that aren't running serve no traffic and are all replaced at once.
+    /// Running tasks are replaced in batches, unready ones first, but not all at once because they may only
+    /// be overloaded.
     fn replace(&self, old: &[(&'a Task, bool)], young: u32) -> Next<'a> {
         let ended: Vec<&Task> = old
             .iter()
@@ -160,12 +162,13 @@ impl<'a> Update<'a> {
         if chosen.is_empty() { Next::Wait } else { Next::Replace(chosen) }
     }
 
-    /// Whether a task is there only for the time of the update.
+    /// Whether a task is a surge task, which exists only during the update.
     fn is_extra(&self, task: &Task) -> bool {
         self.workload.extra() > 0 && task.id.slot >= self.workload.spec.replicas
     }
 
-    /// Whether the node of a daemon's task is lost, or never had room for it. The other nodes don't wait for that.
+    /// Whether a daemon task's node is lost or has never had capacity for it. The update doesn't wait for
+    /// such tasks.
     fn is_away(&self, task: &Task) -> bool {
         let Some(seat) = self.workload.seats.get(&task.id.slot) else { return false };
         let is_lost = self.state.node(seat).is_none_or(|node| node.liveness == Liveness::Lost);
@@ -175,15 +178,15 @@ impl<'a> Update<'a> {
     fn stand(&self, task: &'a Task) -> Slot<'a> {
         let vacant = self.state.is_vacant(task) && !self.state.is_done(task);
         if task.suspended.is_some() {
-            // It was stopped by a checkpoint: nothing more will happen.
+            // The task was suspended by a checkpoint and won't make progress.
             return if task.observed.phase == TaskPhase::Stopped { Slot::Steady } else { Slot::Young };
         }
         if task.desired == Desired::Stop && !vacant {
             return Slot::Young;
         }
         match (vacant, task.revision == self.workload.revision) {
-            // It was replaced, or is to be there before another one ends, and finds no node. What else never had a node, or has
-            // lost it, says nothing about the revision.
+            // The task was replaced or is a surge task, and has no node yet. Other tasks without a node say
+            // nothing about the revision's health.
             (true, _) if task.observed.phase == TaskPhase::Stopped || self.is_extra(task) => {
                 self.late(task).map_or(Slot::Young, Slot::Failed)
             }
@@ -194,7 +197,7 @@ impl<'a> Update<'a> {
         }
     }
 
-    /// How a task of the new revision does.
+    /// Evaluates the health of a task of the new revision.
     fn judge(&self, task: &Task) -> Slot<'a> {
         let Some(rollout) = self.workload.rollout else { return legacy(task) };
         let Observed { phase, turned_ms, message, last_exit, .. } = &task.observed;
@@ -209,20 +212,20 @@ impl<'a> Update<'a> {
             TaskPhase::Running if let Some((name, code)) = crashed => {
                 Slot::Failed(failure(task, &format!("container {name} exited with code {code}")))
             }
-            // Its node hadn't said that it ended before it ran again.
+            // The task exited and restarted before its node reported the exit.
             TaskPhase::Running if task.observed.restarts > 0 && has_ended => {
                 let code = last_exit.map_or(0, |exit| exit.code);
-                Slot::Failed(failure(task, &format!("exited with code {code}, and was started again")))
+                Slot::Failed(failure(task, &format!("exited with code {code} and was restarted")))
             }
             TaskPhase::Running if task.observed.is_ready() => match self.passed(*turned_ms) >= min_ready {
                 true => Slot::Steady,
                 false => Slot::Young,
             },
-            // What failed before a user has let the update go on doesn't count.
+            // Failures from before the user resumed the update don't count.
             TaskPhase::BackOff if *turned_ms >= rollout.since_ms => Slot::Failed(failure(task, message)),
             TaskPhase::Exited if last_exit.is_none_or(|exit| exit.success()) => Slot::Steady,
             TaskPhase::Exited => Slot::Failed(failure(task, message)),
-            // The node tries again: it may only have lacked something for a moment.
+            // Give the node time to retry, because the failure may be transient.
             TaskPhase::Failed if self.passed(rollout.since_ms.max(*turned_ms)) >= min_ready => {
                 Slot::Failed(failure(task, message))
             }
@@ -233,12 +236,12 @@ impl<'a> Update<'a> {
             | TaskPhase::Stopping
             | TaskPhase::Failed
             | TaskPhase::Stopped => self.late(task).map_or(Slot::Young, Slot::Failed),
-            // Its node is lost, which says nothing about the revision.
+            // The task's node is lost, which says nothing about the revision's health.
             TaskPhase::Unknown => Slot::Young,
         }
     }
 
-    /// Whether a task has had its time to be ready.
+    /// Returns a failure if a task hasn't become ready within the progress deadline.
     fn late(&self, task: &Task) -> Option<Failure> {
         let Rollout { since_ms, .. } = self.workload.rollout?;
         let deadline = self.policy().progress_deadline;
@@ -250,7 +253,7 @@ impl<'a> Update<'a> {
         })
     }
 
-    /// How long ago something was.
+    /// Returns the time elapsed since `since_ms`.
     fn passed(&self, since_ms: u64) -> Duration {
         Duration::from_millis(self.now_ms.saturating_sub(since_ms))
     }
@@ -260,7 +263,7 @@ impl<'a> Update<'a> {
     }
 }
 
-/// How a task of the present revision does where nobody counts how long it has been ready.
+/// Returns the status of a task of the current revision when no [`Rollout`] tracks readiness.
 fn legacy(task: &Task) -> Slot<'static> {
     match task.observed.phase {
         TaskPhase::Running | TaskPhase::Exited => Slot::Steady,

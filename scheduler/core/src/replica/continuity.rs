@@ -1,7 +1,8 @@
-//! Detects a peer of another cluster, and a data directory that was restored from an old copy.
+//! Detects peers from another cluster, and data directories that were restored from an old backup.
 //!
-//! Raft assumes that disks never forget. When one has, raft-rs panics, or joins two histories that use the same terms and indexes.
-//! So every message has a header with its sender's log position, and is checked before Raft sees it.
+//! Raft assumes that persisted data is never lost. If it is, raft-rs panics or merges two histories that use
+//! the same terms and indexes. So every message carries a header with its sender's log position, which is
+//! checked before Raft sees the message.
 
 use super::Fatal;
 use crate::state::Identity;
@@ -10,29 +11,30 @@ use raft::prelude::{Message, MessageType};
 
 const POSITION_BYTES: usize = 32;
 
-/// What precedes every Raft message.
+/// The header that precedes every Raft message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    /// The last command that the sender has applied.
+    /// Position of the last command that the sender has applied.
     pub(super) sender: LogPosition,
-    /// A position that the receiver has sent, and that the sender's log lacks. Only the voter that is further ahead can tell.
+    /// A position that the receiver sent earlier and that the sender's log doesn't contain. Only the voter
+    /// that is further ahead can detect such a fork.
     pub(super) disputed: Option<LogPosition>,
 }
 
-/// What to do with a message.
+/// How to handle an incoming Raft message.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// Hand it to Raft.
+    /// Pass the message to Raft.
     Step,
-    /// Drop it.
+    /// Drop the message.
     Ignore,
-    /// Drop it, and tell the sender that its position isn't in this log.
+    /// Drop the message, and notify the sender that its position isn't in this log.
     Dispute,
-    /// This voter must stop.
+    /// Stop this voter.
     Stop(Fatal),
 }
 
-/// What a voter knows of its own log.
+/// The properties of the local log that messages are checked against.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnLog<'a> {
     pub(super) identity: &'a Identity,
@@ -47,7 +49,7 @@ impl Header {
         numbers.into_iter().flatten().flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Returns the header and the rest.
+    /// Returns the header and the remaining bytes.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Header, &[u8])> {
         let (sender, rest) = bytes.split_first_chunk()?;
         let (disputed, rest) = rest.split_first_chunk()?;
@@ -67,7 +69,8 @@ fn decode_position(bytes: &[u8; POSITION_BYTES]) -> LogPosition {
     }
 }
 
-/// Decides on a message from the same cluster. If two histories differ, the voter that doesn't lead stops, with its data intact.
+/// Decides how to handle a message from the same cluster. If two histories differ, the follower stops and
+/// keeps its data intact.
 pub(super) fn judge(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
     let (kind, leader) = (message.get_msg_type(), message.from);
     let is_from_leader = message.term >= own.term
@@ -84,7 +87,8 @@ pub(super) fn judge(own: OwnLog<'_>, header: &Header, message: &Message) -> Verd
         None if is_from_leader && kind == MessageType::MsgHeartbeat && message.commit > own.last_index => {
             Verdict::Stop(Fatal::LostEntries { leader, acknowledged: message.commit, last: own.last_index })
         }
-        // The follower has committed more than this leader has ever held. This leader's first command will show it the fork.
+        // The follower has committed more than this leader ever had. The leader's first command will reveal
+        // the fork to the follower.
         None if kind == MessageType::MsgAppendResponse
             && message.term == own.term
             && message.index > own.last_index =>

@@ -1,7 +1,9 @@
-//! Snapshots are made while the replica goes on: writing down a large state takes longer than the others wait for a leader.
+//! Serializes snapshots in the background, because encoding a large state takes longer than the election
+//! timeout.
 //!
 //! ```text
-//! an entry is due --Draft: a copy of the state--> another thread --Finished: its bytes--> the log forgets old entries
+//! snapshot is due --Draft: a copy of the state--> another thread --Finished: its bytes--> the log is
+//! compacted
 //! ```
 
 use super::setup::snapshot_of;
@@ -11,8 +13,8 @@ use prost_raft::Message as _;
 use raft::prelude::{ConfState, Snapshot};
 use std::sync::Arc;
 
-/// A copy of the state as of an entry, to be written down. Do that in another thread, and hand the result to
-/// [`super::Replica::finish_snapshot`].
+/// A copy of the state as of one log entry, waiting to be serialized. Serialize it on another thread, and
+/// pass the result to [`super::Replica::finish_snapshot`].
 #[derive(Debug)]
 pub struct Draft {
     pub(super) tables: Tables,
@@ -20,20 +22,17 @@ pub struct Draft {
     pub(super) voters: ConfState,
 }
 
-/// A snapshot that can be stored and sent.
+/// A serialized snapshot, ready to be stored and sent.
 #[derive(Debug)]
 pub struct Finished {
     pub(super) snapshot: Snapshot,
-    /// What the host is going to be asked to persist, so that it can write it beforehand.
+    /// The bytes that the host will be asked to persist, exposed so that it can write them ahead of time.
     pub bytes: Arc<Vec<u8>>,
     pub(super) fingerprint: u64,
 }
 
 impl Draft {
-    /// Writes it down. Takes long.
-    ///
-    /// # Errors
-    /// A value has no representation; a defect.
+    /// Serializes the snapshot. This is slow for a large state.
     pub fn finish(self) -> Result<Finished, EncodeError> {
         let snapshot = snapshot_of(&self.tables, self.term, self.voters)?;
         let fingerprint = codec::fingerprint_of(self.tables)?;

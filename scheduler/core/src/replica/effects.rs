@@ -1,48 +1,45 @@
-//! What the host must do, in this order: persist, then send, then answer.
+//! The outputs of a replica, which the host must perform in order: persist, then send, then respond.
 
 use super::Draft;
 use crate::outcome::{Change, Concerned, Reply};
 use crate::refusal::Refusal;
 use std::sync::Arc;
 
-/// Everything that follows from the last inputs. The fields are in the order
-/// in which the host must deal with them; if persisting fails, it must stop.
+/// The work that results from a replica's latest inputs. The host must handle the fields in order, and must
+/// stop if persisting fails.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// At once, before or while the next is made durable: what a leader tells
-    /// its followers. Their disks then work at the same time as its own
-    /// (Ongaro's thesis, 10.2.1).
+    /// A leader's messages to its followers, which may be sent before or while `persist` is written. The
+    /// followers' disks then work in parallel with the leader's (Ongaro's thesis, 10.2.1).
     pub early: Vec<Envelope>,
-    /// First: make this durable.
+    /// The data to make durable before handling the remaining fields.
     pub persist: Persist,
-    /// Then: send these. Losing them is harmless, sending them before
-    /// `persist` is durable is not.
+    /// Messages to send once `persist` is durable. Losing them is harmless, but sending them earlier is not.
     pub messages: Vec<Envelope>,
-    /// Then: answer these.
+    /// Responses to proposals, to deliver after sending `messages`.
     pub answers: Vec<Answer>,
-    /// Reads that may be served now from this replica's state.
+    /// Reads that may now be served from this replica's state.
     pub reads: Vec<ReadAnswer>,
-    /// What each applied entry changed, for those who watch.
+    /// The changes made by each applied entry, for watchers.
     pub applied: Vec<Applied>,
-    /// A snapshot is due: write it down beside everything else.
+    /// A snapshot that is due, to be serialized in the background.
     pub draft: Option<Draft>,
-    /// The whole state was replaced by a leader's snapshot: those who watch
-    /// have missed changes and must begin anew.
+    /// Whether the whole state was replaced by a leader's snapshot. Watchers have then missed changes and
+    /// must resync.
     pub restored: bool,
 }
 
-/// What must be durable before anything else happens. To be done in one
-/// transaction, in the order of the fields.
+/// The data that must be durable before any other effect. Write it in one transaction, in field order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Replaces the stored snapshot. The bytes of [`super::Finished`], if it is one that the host may have written already.
+    /// Replaces the stored snapshot. For a local snapshot, these are the bytes of [`super::Finished`], which
+    /// the host may have written already.
     pub snapshot: Option<Arc<Vec<u8>>>,
-    /// All stored entries with a smaller index are to be deleted.
+    /// Delete all stored entries with a lower index.
     pub first_kept: Option<u64>,
-    /// All stored entries are to be deleted.
+    /// Whether to delete all stored entries.
     pub clear_entries: bool,
-    /// To be stored in place of all entries with the same or a higher index
-    /// than the first of these.
+    /// Entries to store, replacing all stored entries from the first one's index onward.
     pub entries: Vec<LogEntry>,
     /// Replaces the stored hard state.
     pub hard_state: Option<Vec<u8>>,
@@ -55,90 +52,82 @@ impl Persist {
     }
 }
 
-/// One entry as it is to be stored.
+/// A Raft log entry, encoded for storage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its index.
     pub index: u64,
-    /// To be handed back as they are after a restart.
+    /// Opaque bytes, to be passed back unchanged after a restart.
     pub bytes: Vec<u8>,
 }
 
-/// What the host has stored. All of it is opaque to the host.
+/// The data that the host has persisted and reads back at startup. It is opaque to the host.
 #[derive(Debug, Clone, Default)]
 pub struct Recovered {
-    /// The stored snapshot.
     pub snapshot: Option<Vec<u8>>,
-    /// The stored entries, by index.
+    /// The stored entries, in index order.
     pub entries: Vec<Vec<u8>>,
-    /// The stored hard state.
     pub hard_state: Option<Vec<u8>>,
 }
 
 /// A message to another voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// To whom.
+    /// The recipient's Raft id.
     pub to: u64,
-    /// For the other's [`super::Replica::step`].
+    /// The bytes to pass to the recipient's [`super::Replica::step`].
     pub bytes: Vec<u8>,
-    /// Whether it holds a snapshot: then the host must say how the sending
-    /// went, by [`super::Replica::snapshot_sent`].
+    /// Whether the message contains a snapshot. If so, the host must report the delivery result with
+    /// [`super::Replica::snapshot_sent`].
     pub snapshot: bool,
 }
 
-/// Names a proposal or a read until it is answered.
+/// Identifies a pending proposal or read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// What came of a proposal.
+/// The response to a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// The proposal.
     pub ticket: Ticket,
-    /// What applying it did.
     pub result: Result<Done, Unanswered>,
 }
 
-/// A proposal that was applied.
+/// A proposal that was committed and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Done {
-    /// The entry's index.
+    /// The proposal's log index.
     pub index: u64,
-    /// The reply or the refusal.
     pub result: Result<Reply, Refusal>,
 }
 
-/// Why a proposal has no answer.
+/// Why a proposal or read was interrupted by a change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unanswered {
-    /// Another leader's entry took its place: it was not done.
-    #[error("another leader took over; the command was not done")]
+    /// Another leader's entry replaced the proposal, so it wasn't applied.
+    #[error("the leader changed; the command was not applied")]
     Dropped,
-    /// This replica lost the leadership first.
+    /// This replica lost leadership before it learned the outcome.
     #[error(
-        "another leader took over; whether the command was done is not known: repeat it with the same request id"
+        "the leader changed; the command may or may not have been applied, so retry it with the same request id"
     )]
     Unknown,
 }
 
-/// What came of a read.
+/// The response to a linearizable read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadAnswer {
-    /// The read.
     pub ticket: Ticket,
-    /// The index that any replica must have applied to serve the read, which
-    /// this one has; or the leadership was lost.
+    /// The index that a replica must have applied to serve the read, which this replica has. An error if
+    /// leadership was lost.
     pub index: Result<u64, Unanswered>,
 }
 
-/// What one entry changed.
+/// The changes made by one applied log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// The entry's index.
     pub index: u64,
-    /// The objects it wrote or removed.
+    /// The objects that the entry wrote or removed.
     pub changes: Vec<Change>,
-    /// The nodes that have to be told something else.
+    /// The nodes whose assignments may have changed.
     pub concerned: Concerned,
 }

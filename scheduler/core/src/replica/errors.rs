@@ -1,118 +1,113 @@
-//! What can go wrong with a replica.
+//! Errors of the Raft replica.
 
 use crate::codec::{DecodeError, EncodeError};
 use crate::level::Level;
 use dray_model::{ClusterCidr, ClusterId};
 
-/// Why a replica can't begin.
+/// An error starting or bootstrapping a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Stored bytes of raft's can't be read.
-    #[error("decode the stored {what}")]
+    /// Persisted Raft data can't be decoded.
+    #[error("failed to decode the stored {what}")]
     Stored {
-        /// Which part.
+        /// The kind of data: snapshot, entry or hard state.
         what: &'static str,
-        /// Why.
         #[source]
         cause: prost_raft::DecodeError,
     },
-    /// The stored snapshot's state can't be read.
-    #[error("decode the stored snapshot's state")]
+    #[error("failed to decode the state in the stored snapshot")]
     State(#[from] DecodeError),
-    /// The cluster has been upgraded further than this program.
+    /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
     Level(#[from] TooOld),
-    /// The configuration names other voters than the log.
+    /// The configured voters differ from those in the log.
     #[error(
-        "cluster {cluster} has the schedulers {stored:?}, but [peers] names {configured:?}: editing [peers] doesn't change a \
-         cluster's members, so put the missing or extra lines right"
+        "cluster {cluster} has schedulers {stored:?}, but [peers] lists {configured:?}: editing [peers] doesn't change the \
+         cluster's membership; fix [peers] to match"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     OtherVoters { cluster: ClusterId, stored: Vec<u64>, configured: Vec<u64> },
-    /// The configuration names another address range than the log.
+    /// The configured address range differs from the one in the log.
     #[error(
-        "cluster {cluster} has the addresses {stored}, but cluster_cidr is {configured}: it can't be changed"
+        "cluster {cluster} uses the address range {stored}, but cluster_cidr is {configured}; the range can't be changed"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     OtherCidr { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
-    /// This scheduler has a cluster already.
-    #[error("this scheduler belongs to cluster {0}")]
+    /// This scheduler has already been bootstrapped into another cluster.
+    #[error("this scheduler already belongs to cluster {0}")]
     AlreadyFounded(ClusterId),
-    /// The founding doesn't name this process.
-    #[error("this scheduler has restarted since the bootstrap began, or has other [peers]")]
+    /// The bootstrap request doesn't list this process, or lists different voters.
+    #[error("this scheduler has restarted since the bootstrap started, or its [peers] differ")]
     NotAFounder,
-    /// The empty state can't be written; a defect.
-    #[error("encode the first snapshot")]
+    /// Encoding the empty state failed, which indicates a bug.
+    #[error("failed to encode the initial snapshot")]
     Encode(#[from] EncodeError),
-    /// Raft refuses the set-up.
-    #[error("set up raft")]
+    /// raft-rs rejected the configuration.
+    #[error("failed to initialize Raft")]
     Raft(#[from] raft::Error),
 }
 
-/// This program doesn't know the rules by which the cluster goes.
+/// The cluster version is newer than this scheduler supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster is at level {level}, and this scheduler knows levels up to {knows}: it is too old; install the version \
-     that the other schedulers have"
+    "this scheduler is too old: the cluster is at version {level}, but it supports only versions up to {knows}; install the \
+     release that the other schedulers run"
 )]
 pub struct TooOld {
-    /// The cluster's.
+    /// The cluster's current version.
     pub level: Level,
-    /// The highest that this program knows.
+    /// The highest cluster version that this scheduler supports.
     pub knows: Level,
 }
 
-/// Why the process must stop: going on could make replicas differ.
+/// An error that must stop the process, because continuing could make the replicas diverge.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
-    /// An entry that this program can't read.
-    #[error("entry {index} can't be applied")]
+    #[error("failed to decode log entry {index}")]
     Entry {
-        /// Its index.
         index: u64,
-        /// Why.
         #[source]
         cause: DecodeError,
     },
-    /// The cluster has been upgraded further than this program.
+    /// The cluster version is newer than this scheduler supports.
     #[error("{0}")]
     Level(#[from] TooOld),
-    /// An entry of a kind that is never proposed.
-    #[error("entry {index} changes the membership, which is fixed")]
+    /// A membership change entry, which Dray never proposes.
+    #[error("log entry {index} changes the Raft membership, which is unsupported")]
     Membership {
-        /// Its index.
         index: u64,
     },
-    /// A leader's snapshot that this program can't read.
-    #[error("a snapshot can't be restored")]
+    /// A snapshot from the leader can't be decoded.
+    #[error("failed to restore the leader's snapshot")]
     Snapshot(#[from] DecodeError),
-    /// The state can't be written; a defect.
-    #[error("the state can't be written")]
+    /// Encoding the state failed, which indicates a bug.
+    #[error("failed to encode the state")]
     Encode(#[from] EncodeError),
-    /// This replica has made another state of the same log.
+    /// This replica computed a different state than the leader from the same log.
     #[error(
-        "this scheduler's state at entry {index} has the hash {own:016x}, and the leader's has {leaders:016x}"
+        "state diverged at log entry {index}: this scheduler has hash {own:016x}, but the leader has {leaders:016x}"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     Diverged { index: u64, own: u64, leaders: u64 },
     /// This voter's log lacks entries that it has acknowledged.
     #[error(
-        "this scheduler has acknowledged entry {acknowledged} to scheduler {leader}, but its log ends at entry {last}: its data \
-         directory is an old copy"
+        "this scheduler acknowledged log entry {acknowledged} to scheduler {leader}, but its log ends at entry {last}: its data \
+         directory is an outdated copy"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     LostEntries { leader: u64, acknowledged: u64, last: u64 },
     /// Two different entries were committed at the same index.
     #[error(
-        "this scheduler and scheduler {leader} have committed different entries at index {index} or before: some scheduler's \
-         data directory was restored from an old copy, and this one may have the only complete log"
+        "this scheduler and scheduler {leader} committed different log entries at or before index {index}: a scheduler's \
+         data directory was restored from an old backup, and this scheduler may have the only complete log"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     Forked { leader: u64, index: u64 },
 }
 
 impl Fatal {
-    /// Whether this voter must not take part again with the same data: restarted, it could vote before it noticed the fault.
+    /// Whether this voter must not rejoin with the same data. After a restart it could vote before it detects
+    /// the fault again.
     pub fn needs_quarantine(&self) -> bool {
         match self {
             Fatal::Diverged { .. } | Fatal::LostEntries { .. } | Fatal::Forked { .. } => true,
@@ -125,57 +120,53 @@ impl Fatal {
     }
 }
 
-/// A message from another voter that can't be used.
+/// An error processing a message from another voter.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// Not a message.
-    #[error("decode a raft message")]
+    #[error("failed to decode a Raft message")]
     Decode(#[from] prost_raft::DecodeError),
-    /// Too short to be a message.
-    #[error("a raft message has no header")]
+    /// The message is shorter than its header.
+    #[error("invalid Raft message: header is missing")]
     NoHeader,
-    /// From a scheduler of another cluster, or to one that has no cluster.
+    /// The sender belongs to another cluster, or this scheduler hasn't been bootstrapped.
     #[error(
-        "ignoring Raft messages of cluster {theirs}: this scheduler {}",
+        "ignoring Raft messages from cluster {theirs}: this scheduler {}",
         .own.map_or("has an empty data directory".into(), |own| format!("belongs to cluster {own}"))
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     OtherCluster { theirs: ClusterId, own: Option<ClusterId> },
-    /// For another voter.
-    #[error("a raft message for voter {to}")]
+    #[error("received a Raft message addressed to voter {to}")]
     Misdirected {
-        /// For whom.
         to: u64,
     },
-    /// Of no use to raft.
-    #[error("step a raft message")]
+    /// raft-rs rejected the message.
+    #[error("failed to process a Raft message")]
     Raft(#[from] raft::Error),
 }
 
-/// Why a proposal or a read isn't taken up.
+/// Why a replica rejected a proposal or a read.
 #[derive(Debug, thiserror::Error)]
 pub enum NotTaken {
-    /// Another voter leads, or nobody does.
+    /// Another voter is the leader, or there is no leader.
     #[error("not the leader")]
     NotLeader {
         /// The leader, if it is known.
         leader: Option<u64>,
     },
-    /// Elected, but not yet sure of everything its predecessors committed.
-    #[error("just elected; repeat in a moment")]
+    /// The leader is newly elected and hasn't applied all entries of earlier terms yet.
+    #[error("the leader was just elected and is not ready yet; retry shortly")]
     NotReady,
-    /// The cluster isn't at the level that this needs.
-    #[error("this needs level {needs}, and the cluster is at level {level}")]
+    /// The operation requires a higher cluster version.
+    #[error("this operation requires cluster version {needs}, but the cluster is at version {level}")]
     Early {
-        /// What it needs.
+        /// The version that the operation requires.
         needs: Level,
-        /// The cluster's.
+        /// The cluster's current version.
         level: Level,
     },
-    /// Too much is under way.
-    #[error("too many proposals are under way; repeat in a moment")]
+    #[error("too many pending proposals; retry shortly")]
     Busy,
-    /// The command can't be written; a defect.
-    #[error("encode the command")]
+    /// Encoding the command failed, which indicates a bug.
+    #[error("failed to encode the command")]
     Encode(#[from] EncodeError),
 }

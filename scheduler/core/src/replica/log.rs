@@ -1,31 +1,30 @@
-//! What raft reads of the durable log: the same entries, kept in memory
-//! since a while before the last snapshot. The host persists what
-//! [`super::Persist`] says before anything else happens.
+//! The raft-rs storage: an in-memory mirror of the durable log, starting shortly before the latest snapshot.
+//! The host keeps the disk in step by writing each [`super::Persist`] before any other effect.
 
 use raft::prelude::{ConfState, Entry, HardState, Snapshot};
 use raft::storage::RaftState;
 use raft::{GetEntriesContext, Storage, StorageError};
 
-/// The log as of what was persisted last.
+/// An in-memory copy of the persisted Raft log.
 #[derive(Debug, Clone)]
 pub(super) struct MemoryLog {
     hard_state: HardState,
     snapshot: Snapshot,
-    /// Index and term of the entry before the first that is kept.
+    /// Index and term of the entry just before the first one in `entries`.
     base: (u64, u64),
     entries: Vec<Entry>,
 }
 
 impl MemoryLog {
-    /// A log that begins with a snapshot.
+    /// Creates a log that starts at a snapshot.
     pub(super) fn new(snapshot: Snapshot) -> MemoryLog {
         let at = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         let hard_state = HardState { term: at.1, commit: at.0, ..HardState::default() };
         MemoryLog { hard_state, snapshot, base: at, entries: Vec::new() }
     }
 
-    /// Takes up what was persisted before a restart. Entries that are older
-    /// than the snapshot stay for followers that are a little behind.
+    /// Loads the entries and hard state persisted before a restart. Entries that the snapshot covers are
+    /// skipped.
     pub(super) fn recover(&mut self, entries: Vec<Entry>, hard_state: Option<HardState>) {
         let covered = self.base.0;
         let mut rest = entries.into_iter().skip_while(|entry| entry.index <= covered).peekable();
@@ -54,7 +53,7 @@ impl MemoryLog {
         self.snapshot.get_metadata().get_conf_state()
     }
 
-    /// The term of an entry that is kept.
+    /// The term of the entry at `index`, unless it was compacted or doesn't exist yet.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.base.0 {
             return Some(self.base.1);
@@ -62,11 +61,11 @@ impl MemoryLog {
         self.entries.get(self.offset(index)?).map(|entry| entry.term)
     }
 
-    /// Appends, in place of whatever was there from the first index on.
+    /// Appends entries, replacing any existing ones from the first one's index onward.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        // Raft never replaces what was committed, and leaves no gap.
-        assert!(first.index >= self.first() && first.index <= self.last() + 1, "a gap in the log");
+        // Raft never replaces committed entries and never leaves a gap.
+        assert!(first.index >= self.first() && first.index <= self.last() + 1, "appended entries must be contiguous with the log");
         let kept = self.offset(first.index).unwrap_or(0);
         self.entries.truncate(kept);
         self.entries.extend_from_slice(entries);
@@ -84,7 +83,7 @@ impl MemoryLog {
         &self.hard_state
     }
 
-    /// Takes a leader's snapshot in place of everything.
+    /// Replaces the whole log with a snapshot from the leader.
     pub(super) fn restore(&mut self, snapshot: Snapshot) {
         self.base = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         self.hard_state.commit = self.hard_state.commit.max(self.base.0);
@@ -92,8 +91,7 @@ impl MemoryLog {
         self.snapshot = snapshot;
     }
 
-    /// Takes a snapshot of this replica's own state, and forgets all entries
-    /// but the last `keep` before it.
+    /// Installs a local snapshot, and drops the entries that it covers except for the last `keep`.
     pub(super) fn compact(&mut self, snapshot: Snapshot, keep: u64) {
         let index = snapshot.get_metadata().index.saturating_sub(keep);
         self.snapshot = snapshot;
@@ -106,7 +104,7 @@ impl MemoryLog {
         }
     }
 
-    /// Where an index is in `entries`, whether there is one or not.
+    /// The position of a log index in `entries`. It may be out of bounds.
     fn offset(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first())?).ok()
     }

@@ -1,4 +1,4 @@
-//! How a voter begins.
+//! Configuration and bootstrap of a Raft voter.
 
 use super::StartError;
 use crate::apply::apply_nothing;
@@ -11,41 +11,41 @@ use raft::ReadOnlyOption;
 use raft::prelude::{ConfState, Snapshot};
 use std::collections::BTreeMap;
 
-/// How a replica is set up.
+/// The configuration of a Raft replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// This voter.
+    /// This voter's Raft id.
     pub id: u64,
-    /// All voters, in order, as the configuration names them. After the bootstrap the log has them, and they must agree.
+    /// The ids of all configured voters, sorted. After bootstrap they must match the voters in the log.
     pub voters: Vec<u64>,
-    /// The cluster's address range, the same everywhere.
+    /// The cluster's IP address range. Must be the same on all schedulers.
     pub cidr: ClusterCidr,
-    /// Ticks without a leader before an election, at least.
+    /// Minimum number of ticks without a leader before an election starts.
     pub election_ticks: usize,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// A snapshot is taken each time this many entries were applied; less often if there are more tasks than that.
+    /// Number of applied entries between snapshots. The interval grows if there are more tasks than this.
     pub snapshot_every: u64,
-    /// So many entries before a snapshot are kept, for followers that are a
-    /// little behind.
+    /// Number of entries kept before a snapshot, so that slightly lagging followers can catch up without one.
     pub entries_kept: u64,
-    /// A leader has all replicas compare their states this often, if anything has changed.
+    /// Ticks between comparisons of all replicas' states. A comparison is skipped if nothing has changed.
     pub compare_ticks: usize,
-    /// A random number, different in every process.
+    /// A random number that is unique to this process.
     pub nonce: u64,
-    /// Chooses the election timeouts; different on every voter.
+    /// Seed for the election timeouts. Must differ between voters.
     pub seed: u64,
-    /// The highest level that this voter goes along with: [`Level::LATEST`], unless an operator holds it back or a test goes further.
+    /// The highest cluster version that this voter supports: [`Level::LATEST`], unless an operator pins a
+    /// lower one or a test uses a higher one.
     pub knows: Level,
 }
 
-/// The founding members of a cluster: the nonce of each one's process, by voter id. A scheduler that has lost its data runs in
-/// another process, so it can't take part in the same founding again.
+/// The initial members of a cluster: each one's process nonce, by voter id. A scheduler that has lost its
+/// data runs as a new process with a new nonce, so it can't repeat the same bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founding(pub BTreeMap<u64, u64>);
 
 impl Founding {
-    /// Follows from the members, so two concurrent bootstraps found the same cluster.
+    /// The cluster id. It is derived from the members, so concurrent bootstraps create the same cluster.
     pub fn cluster(&self) -> ClusterId {
         let numbers = self.0.iter().flat_map(|(id, nonce)| [id, nonce]);
         ClusterId(crate::hash::digest(&numbers.flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>()))
@@ -78,13 +78,14 @@ pub(super) fn raft_config(config: &Config, applied: u64) -> raft::Config {
         max_size_per_msg: 1 << 20,
         max_inflight_msgs: 256,
         max_uncommitted_size: 64 << 20,
-        // Applied in one go. Longer ones would keep a leader from its heartbeats.
+        // Committed entries are applied in one batch; a larger one would delay the leader's heartbeats.
         max_committed_size_per_ready: 128 << 10,
         ..raft::Config::default()
     }
 }
 
-/// What every voter starts with: an empty state at index 1 of term 1. Without a cluster there are no voters, so Raft never campaigns.
+/// The initial snapshot of every voter: an empty state at index 1, term 1. Before bootstrap it lists no
+/// voters, so Raft never campaigns.
 pub(super) fn first_snapshot(config: &Config, cluster: Option<ClusterId>) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
     apply_nothing(&mut state, 1);
@@ -102,7 +103,7 @@ pub(super) fn snapshot_of(tables: &Tables, term: u64, voters: ConfState) -> Resu
     Ok(snapshot)
 }
 
-/// Reads back what was stored of raft's.
+/// Decodes persisted Raft data.
 pub(super) fn decode<M: prost_raft::Message + Default>(
     what: &'static str,
     bytes: &[u8],

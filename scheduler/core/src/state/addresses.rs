@@ -1,24 +1,23 @@
-//! Who has which address of the cluster's range.
+//! IP address allocation from the cluster's CIDR range.
 
 use dray_model::address::ClusterCidr;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// The first host of the range: every node's bridge answers for it, so that
-/// a container's default route stays true when it moves.
+/// Host index of the gateway. Every node's bridge has this address, so a container's default route stays
+/// valid after a migration.
 const GATEWAY: u32 = 1;
 
-/// The addresses in use. New ones are given out in turn, so that an address
-/// that was freed isn't used again soon.
+/// IP address allocator. Allocates round-robin, so that a freed address isn't reused soon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
     cidr: ClusterCidr,
-    /// Where the search for the next free host index begins.
+    /// Host index at which the search for a free address starts.
     next: u32,
     taken: BTreeSet<u32>,
-    /// The addresses of deleted nodes or workloads, by name. One that comes back gets its address again, unless the range has
-    /// run out meanwhile.
+    /// Addresses of deleted nodes or workloads, by name. If the name is recreated, it gets its old address
+    /// back, unless the range was exhausted in the meantime.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     left: BTreeMap<String, Ipv4Addr>,
 }
@@ -28,17 +27,16 @@ impl Addresses {
         Addresses { cidr, next: GATEWAY + 1, taken: BTreeSet::from([GATEWAY]), left: BTreeMap::new() }
     }
 
-    /// The range.
     pub fn cidr(&self) -> ClusterCidr {
         self.cidr
     }
 
-    /// How many addresses are taken, the gateway's included.
+    /// Returns the number of allocated addresses, including the gateway.
     pub fn taken(&self) -> usize {
         self.taken.len()
     }
 
-    /// Takes a free address; `None` when there is none.
+    /// Allocates a free address. Returns `None` if the range is exhausted.
     pub(crate) fn allocate(&mut self) -> Option<Ipv4Addr> {
         let hosts = self.cidr.hosts();
         let free = (self.next..=hosts).chain(1..self.next).find(|index| !self.taken.contains(index));
@@ -48,12 +46,12 @@ impl Addresses {
         self.cidr.host(index)
     }
 
-    /// The address for a node or a workload: the one that its name has had, if any.
+    /// Allocates an address for a node or workload, reusing the one that its name had before, if any.
     pub(crate) fn rejoin(&mut self, name: &str) -> Option<Ipv4Addr> {
         self.left.remove(name).or_else(|| self.allocate())
     }
 
-    /// Notes that a node or a workload with an address was deleted.
+    /// Keeps the address of a deleted node or workload for reuse under the same name.
     pub(super) fn leave(&mut self, name: &str, ip: Ipv4Addr) {
         self.left.insert(name.to_owned(), ip);
     }
@@ -73,7 +71,7 @@ mod tests {
     fn addresses_are_given_out_in_turn_and_never_twice() {
         let mut addresses = Addresses::new("10.0.0.0/28".parse().unwrap());
         let all: Vec<_> = std::iter::from_fn(|| addresses.allocate()).collect();
-        assert_eq!(all.len(), 13, "14 hosts less the gateway");
+        assert_eq!(all.len(), 13, "14 hosts minus the gateway");
         assert_eq!(all.first(), Some(&Ipv4Addr::new(10, 0, 0, 2)));
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), 13);
         addresses.release(all[4]);

@@ -1,35 +1,37 @@
-//! What happened, and who did it.
+//! The cluster's event log: what happened, and which user caused it.
 //!
-//! Much noise must not push out the one event that somebody looks for tomorrow. So an event that repeats is counted, and not kept
-//! each time. Each object has a limit of its own, and so has each kind of object. What users did is counted apart from what the
-//! cluster did.
+//! Noisy objects must not evict rare, important events. Repeated events are therefore deduplicated with a
+//! counter, and each object and each object kind has its own retention limit. Events caused by users count
+//! against separate limits from system events.
 
 use dray_model::event::{Event, shorten};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How many events of one object are kept.
+/// Number of events retained per object.
 const EVENTS_PER_OBJECT: usize = 100;
-/// How many events of one kind of object are kept, also of objects that are gone.
+/// Number of events retained per object kind, including events of deleted objects.
 const EVENTS_PER_KIND: usize = 10_000;
-/// An event is only counted if two equal ones are among so many of its object's last events, and the later one is no older than
-/// [`REPEAT_WITHIN_MS`]. So the first round of a loop stays as it happened. What a user did is only counted into the
-/// object's very last event, so that its order is kept.
+/// Deduplication window. An event is merged only if two identical events are among this many of its object's
+/// latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. This keeps the first iteration of a
+/// loop intact. A user's event is merged only into the object's very last event, to preserve the order of
+/// user actions.
 const REPEAT_WITHIN_EVENTS: usize = 10;
 const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// The events that are kept, each with its position in all there ever were. A repeated event gets a new position.
+/// The retained events, each with its position in the sequence of all events. A repeated event gets a new
+/// position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub struct Events {
     kept: BTreeMap<u64, Arc<Event>>,
-    /// The positions of the events that count against each limit.
+    /// Positions of the events that count against each retention limit.
     shares: BTreeMap<Share, BTreeSet<u64>>,
 }
 
-/// Events that have a limit in common.
+/// Identifies a set of events that share a retention limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Share {
     /// An object such as `task/web-0`, or a kind such as `task`.
@@ -37,21 +39,21 @@ struct Share {
     by_users: bool,
 }
 
-/// Events as a snapshot has them: by their positions.
+/// Snapshot format of the event log: events keyed by position.
 type Stored = BTreeMap<u64, Arc<Event>>;
 
 impl Events {
-    /// Oldest first.
+    /// Iterates over the events, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.kept.values().map(Arc::as_ref)
     }
 
-    /// The positions of all events that are kept.
+    /// Returns the positions of all retained events.
     pub fn positions(&self) -> impl Iterator<Item = u64> {
         self.kept.keys().copied()
     }
 
-    /// The event at a position, if it is kept.
+    /// Returns the event at a position, if it is still retained.
     pub fn get(&self, position: u64) -> Option<&Event> {
         self.kept.get(&position).map(Arc::as_ref)
     }
@@ -77,14 +79,15 @@ impl Events {
         let last = self.shares.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let (later, _earlier) = (same.next()?, same.next()?);
-        // The order of users' actions is kept. But a forwarded port has an event for each connection, which would push all others out.
+        // Preserve the order of user actions. Port forwarding is exempt: it emits an event per connection,
+        // which would evict all others.
         if object.by_users && new.reason != "Forward" && self.last_of(&object.name) != Some(later) {
             return None;
         }
         (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
     }
 
-    /// The position of an object's last event, whoever caused it.
+    /// Returns the position of an object's latest event, whether caused by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
         let last = |by_users| self.shares.get(&Share { name: object.to_owned(), by_users })?.last().copied();
         last(true).max(last(false))
@@ -116,7 +119,7 @@ impl Events {
     }
 }
 
-/// The shares of an event's object and of its kind.
+/// Returns the retention buckets of an event's object and of the object's kind.
 fn shares_of(event: &Event) -> [Share; 2] {
     let kind = event.object.split('/').next().unwrap_or_default();
     [event.object.as_str(), kind].map(|name| Share { name: name.to_owned(), by_users: !event.by.is_empty() })

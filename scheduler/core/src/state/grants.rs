@@ -1,62 +1,62 @@
-//! What goes along with the right to run a task.
+//! Fencing epochs, and the node loss policy under which each task was assigned.
 //!
-//! An epoch, once given or promised to a node, names an instance there: it
-//! must never be given again, not even to a task of the same name that is
-//! created later. And whether a lost owner's task may start elsewhere
-//! depends on what *the owner* was told: without a lease it never freezes.
+//! An epoch that was assigned to or reserved for a node identifies an instance there. It must never be
+//! reused, not even for a later task of the same name. Whether a lost node's task may start elsewhere depends
+//! on the policy that *that node* received: without a lease, the node never freezes the task.
 
 use dray_model::ids::{Epoch, TaskId};
 use dray_model::spec::NodeLossPolicy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What was given along with the right to run one task.
+/// The fencing epoch and node loss policy of one task's assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The highest epoch that was ever given, or promised by a migration.
+    /// The highest epoch ever assigned to the task or reserved by a migration.
     pub highest: Epoch,
-    /// What the present owner was told: with `Restart` or `Restore` it runs under a lease.
+    /// The policy sent to the task's current node. With `Restart` or `Restore`, the task runs under a lease.
     pub on_node_loss: NodeLossPolicy,
 }
 
-/// All grants.
+/// The fencing epochs and node loss policies of all tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grants {
     tasks: BTreeMap<TaskId, Grant>,
-    /// The highest epoch of any task that is gone.
+    /// The highest epoch of any deleted task.
     floor: Epoch,
 }
 
 impl Grants {
-    /// A task's grant; `None` while it was never placed.
+    /// Returns a task's epoch grant, or `None` if the task was never placed.
     pub fn get(&self, task: &TaskId) -> Option<Grant> {
         self.tasks.get(task).copied()
     }
 
-    /// The policy that the task's owner follows.
+    /// Returns the node loss policy that the task's current node follows.
     pub fn on_node_loss(&self, task: &TaskId) -> NodeLossPolicy {
         self.get(task).map(|grant| grant.on_node_loss).unwrap_or(NodeLossPolicy::Restart)
     }
 
-    /// The next epoch that nobody ever had.
+    /// Returns the next unused epoch for a task.
     pub fn next(&self, task: &TaskId) -> Epoch {
         self.get(task).map_or(self.floor, |grant| grant.highest).next()
     }
 
-    /// Notes that a task has a new owner, and what that owner is told.
+    /// Records a task's assignment to a new node, with the epoch and policy sent to that node.
     pub(crate) fn give(&mut self, task: &TaskId, epoch: Epoch, on_node_loss: NodeLossPolicy) {
         let highest = self.get(task).map_or(epoch, |grant| grant.highest.max(epoch));
         self.tasks.insert(task.clone(), Grant { highest, on_node_loss });
     }
 
-    /// Notes that a migration may give an epoch to its target.
+    /// Reserves an epoch that a migration may assign to its target.
     pub(crate) fn promise(&mut self, task: &TaskId, epoch: Epoch) {
         if let Some(grant) = self.tasks.get_mut(task) {
             grant.highest = grant.highest.max(epoch);
         }
     }
 
-    /// Notes that a task's owner is gone for good: nothing of it can run there, with or without a lease.
+    /// Records that a task's node is permanently gone, so the task can be placed elsewhere even if it had no
+    /// lease.
     pub(crate) fn release(&mut self, task: &TaskId) {
         if let Some(grant) = self.tasks.get_mut(task) {
             grant.on_node_loss = NodeLossPolicy::Restart;

@@ -1,47 +1,50 @@
-//! Which cluster a log belongs to, and which entries it has ever held.
+//! Tracks which cluster a Raft log belongs to and which entries it has held, to detect a log that has lost
+//! entries.
 
 use dray_model::{ClusterId, LogMismatch, LogPosition, NodeName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How many leaderships are remembered. A node that was away for longer is believed.
+/// Number of leader terms retained. A log position that is older than all of them is accepted without
+/// verification.
 const LEADERSHIPS_KEPT: usize = 1_000;
 
-/// The identity of a cluster, and the ancestry of its log.
+/// A cluster's ID and the history of its Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     cluster: Option<ClusterId>,
     generation: u64,
-    /// Oldest first.
+    /// Recent leader terms, oldest first.
     leaderships: VecDeque<Leadership>,
-    /// The last index of the leaderships that are no longer remembered.
+    /// The last log index of the leader terms that are no longer retained.
     forgotten_index: u64,
     hold: Option<Hold>,
 }
 
-/// The commands that one leader wrote in one term.
+/// The range of commands that one leader wrote in one term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Leadership {
     id: u64,
     last_index: u64,
 }
 
-/// Nodes have proven that this log has lost entries. Until an operator decides, nothing is changed and no agent gets orders.
+/// A safety hold, entered when nodes prove that the Raft log has lost entries. Until an operator resolves it,
+/// the cluster accepts no changes and agents receive no assignments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// When the first node proved it, in Unix milliseconds.
+    /// When the first node reported the loss, in Unix milliseconds.
     pub since_ms: u64,
-    /// The position that each node has seen.
+    /// The log position that each reporting node has seen.
     pub nodes: BTreeMap<NodeName, LogPosition>,
 }
 
 impl Identity {
-    /// The identity of a cluster that has just been bootstrapped.
+    /// Creates the identity of a newly bootstrapped cluster.
     pub(crate) fn new(cluster: ClusterId) -> Identity {
         Identity { cluster: Some(cluster), generation: 1, ..Identity::default() }
     }
 
-    /// `None` on a scheduler whose data directory is empty.
+    /// Returns the cluster ID, or `None` on a scheduler whose data directory is empty.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
@@ -51,22 +54,23 @@ impl Identity {
         self.generation
     }
 
-    /// Set while the cluster is on hold.
+    /// Returns the safety hold, if the cluster is on hold.
     pub fn hold(&self) -> Option<&Hold> {
         self.hold.as_ref()
     }
 
-    /// The position of the last command that was applied.
+    /// Returns the log position of the last applied command.
     pub fn position(&self) -> Option<LogPosition> {
         let Leadership { id, last_index } = self.leaderships.back().copied().unwrap_or_default();
         let cluster = self.cluster?;
         Some(LogPosition { cluster, generation: self.generation, leadership: id, index: last_index })
     }
 
-    /// Checks that this log contains what a node has seen, or that an operator has accepted its loss.
+    /// Checks that this log contains the position that a node has seen, or that an operator has accepted its
+    /// loss.
     ///
     /// # Errors
-    /// The node must not be told anything from this log.
+    /// The log doesn't match the node's position. The node must not be sent any state from this log.
     pub fn check_contains(&self, seen: Option<&LogPosition>) -> Result<(), LogMismatch> {
         let Some(seen) = seen else { return Ok(()) };
         let position = self.position().ok_or(LogMismatch::EmptyScheduler { node: seen.cluster })?;
@@ -78,7 +82,7 @@ impl Identity {
         if is_contained { Ok(()) } else { Err(LogMismatch::Behind { seen: *seen }) }
     }
 
-    /// Records which leadership wrote the command at `index`.
+    /// Records which leader term wrote the command at `index`.
     pub(crate) fn record(&mut self, leadership: u64, index: u64) {
         self.leaderships.pop_back_if(|last| last.id == leadership);
         self.leaderships.push_back(Leadership { id: leadership, last_index: index });
@@ -89,16 +93,17 @@ impl Identity {
         }
     }
 
-    /// Puts the cluster on hold, or adds a node to the hold.
+    /// Puts the cluster on hold, or adds a node to the existing hold.
     pub(crate) fn put_on_hold(&mut self, node: NodeName, seen: LogPosition, now_ms: u64) {
         let hold = self.hold.get_or_insert_with(|| Hold { since_ms: now_ms, nodes: BTreeMap::new() });
         hold.nodes.insert(node, seen);
     }
 
-    /// Ends the hold with a generation that no node has seen.
+    /// Lifts the hold and starts a log generation that no node has seen.
     pub(crate) fn resume(&mut self) {
         let seen = self.hold.take().into_iter().flat_map(|hold| hold.nodes.into_values());
-        // Nodes choose what they claim to have seen. A hostile one must not use up all generations.
+        // Reported positions are untrusted. A malicious node must not be able to exhaust the generation
+        // counter.
         let plausible = seen.map(|seen| seen.generation).filter(|seen| *seen <= u64::from(u32::MAX));
         self.generation = plausible.fold(self.generation, u64::max) + 1;
     }

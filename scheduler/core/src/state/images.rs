@@ -1,4 +1,4 @@
-//! What references mean, and for how long.
+//! Resolves image references, and tracks which images are still in use.
 
 use super::State;
 use dray_model::image::{self, Image};
@@ -6,14 +6,15 @@ use dray_model::spec::Template;
 use std::collections::BTreeSet;
 
 impl State {
-    /// What a reference leads to. With a digest that is one content for ever.
+    /// Resolves an image reference. A reference with a digest always resolves to the same content.
     pub fn image(&self, reference: &str) -> Option<&Image> {
         let named = self.images().get(image::name(reference));
         let Some((_, digest)) = reference.split_once('@') else { return named };
         named.filter(|image| image.digest == digest).or_else(|| self.images().get(reference))
     }
 
-    /// The former images from which something was made that runs or can be restored. A former one goes with the last of that.
+    /// Returns the superseded images that a workload revision or checkpoint still uses. A superseded image is
+    /// deleted along with its last user.
     pub(crate) fn former_images(&self) -> BTreeSet<&str> {
         if !self.images().values().any(Image::is_former) {
             return BTreeSet::new();
@@ -24,7 +25,7 @@ impl State {
         used.filter(|image| self.images().contains_key(*image)).collect()
     }
 
-    /// The first workload or checkpoint that names an image, or was made from it.
+    /// Returns the first workload or checkpoint that references an image or was created from it.
     pub(crate) fn user_of(&self, image: &Image) -> Option<String> {
         let pinned = image.pinned();
         let uses =
@@ -39,7 +40,7 @@ impl State {
         workload.or_else(|| checkpoint().map(|checkpoint| format!("checkpoint/{}", checkpoint.name)))
     }
 
-    /// A template that means the present content of its image's name, if there is any.
+    /// Returns a copy of a template with each known image pinned to its current digest.
     pub(super) fn pinned(&self, template: &Template) -> Template {
         let mut template = template.clone();
         for container in &mut template.containers {

@@ -1,33 +1,33 @@
-//! Migrations under way, and the last that ended.
+//! Records of in-progress and recently finished migrations.
 
 use dray_model::Migration;
 use dray_model::ids::MigrationId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// How many ended migrations are kept.
+/// Number of finished migrations retained.
 pub const FINISHED_KEPT: usize = 200;
 
-/// The records of all migrations that matter.
+/// The table of in-progress and recently finished migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migrations {
-    /// How many there ever were.
+    /// Total number of migrations ever created.
     count: u64,
     records: BTreeMap<MigrationId, Migration>,
-    /// Those that ended, in the order in which they did.
+    /// Finished migrations, in order of completion.
     finished: VecDeque<MigrationId>,
-    /// Committed ones whose source was done before the target had resumed
-    /// the task: they end with the latter.
+    /// Committed migrations whose source cleaned up before the target resumed the task. They finish when the
+    /// target resumes it.
     cleaned: BTreeSet<MigrationId>,
 }
 
 impl Migrations {
-    /// By number.
+    /// Returns the migrations, keyed by ID.
     pub fn records(&self) -> &BTreeMap<MigrationId, Migration> {
         &self.records
     }
 
-    /// Whether nothing is left at the source, though the target isn't done.
+    /// Whether a migration's source has already cleaned up, although the target hasn't finished.
     pub fn is_cleaned(&self, id: MigrationId) -> bool {
         self.cleaned.contains(&id)
     }
@@ -40,20 +40,21 @@ impl Migrations {
         self.cleaned.insert(id);
     }
 
-    /// Keeps which migrations failed, and not why.
+    /// Clears the failure messages, but keeps which migrations failed.
     pub(super) fn forget_failures(&mut self) {
         for migration in self.records.values_mut() {
             migration.failure = migration.failure.take().map(|_| String::new());
         }
     }
 
-    /// A number that no migration had.
+    /// Allocates a new migration ID.
     pub(super) fn number(&mut self) -> MigrationId {
         self.count += 1;
         MigrationId(self.count)
     }
 
-    /// Writes a record; returns the one that is forgotten for it, if any.
+    /// Stores a migration record. Returns the ID of the finished migration that was evicted as a result, if
+    /// any.
     pub(super) fn put(&mut self, migration: Migration) -> Option<MigrationId> {
         let id = migration.id;
         let ended = migration.phase.is_final();

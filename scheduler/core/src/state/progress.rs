@@ -1,9 +1,9 @@
-//! Which workloads may need something. Derived from the tables and kept true with every write, so that a plan looks only at
-//! those and not at every task of the cluster.
+//! Index of the workloads that may need reconciliation. It is derived from the tables and updated on every
+//! write, so that the planner doesn't scan every task in the cluster.
 //!
-//! A workload is settled if it has as many tasks as it wants, and each of them runs the present revision on a node that is
-//! there, and no update is under way. A job is settled if its run has ended, and all of its tasks have, too. A workload is looked
-//! at in all other cases, also if nothing can be done about it at the moment.
+//! A workload is settled if it has its desired number of tasks, each runs the current revision on a ready
+//! node, and no rolling update is in progress. A job is settled if its run has finished and all its tasks
+//! have exited. The planner examines every other workload, even if it can't currently act on it.
 
 use super::Tables;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
@@ -16,7 +16,7 @@ pub(super) struct Progress {
     unsettled: BTreeSet<WorkloadName>,
 }
 
-/// How many tasks a workload has.
+/// Task counts of one workload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Counts {
     settled: u32,
@@ -30,17 +30,17 @@ impl Progress {
         progress
     }
 
-    /// The workloads that may need something.
+    /// Returns the workloads that may need reconciliation.
     pub(super) fn unsettled(&self) -> &BTreeSet<WorkloadName> {
         &self.unsettled
     }
 
-    /// Whether a task of the workload has this revision.
+    /// Whether any task of a workload is at the given revision.
     pub(super) fn has_revision(&self, name: &WorkloadName, revision: u64) -> bool {
         self.counts.get(name).is_some_and(|counts| counts.by_revision.contains_key(&revision))
     }
 
-    /// A task is about to be written or removed: forgets what it counted for.
+    /// Removes a task from the counts, before the task is overwritten or removed.
     pub(super) fn drop_task(&mut self, tables: &Tables, task: &Task) {
         let Some(counts) = self.counts.get_mut(&task.id.workload) else { return };
         counts.settled -= u32::from(is_settled(tables, task));
@@ -53,7 +53,7 @@ impl Progress {
         self.judge(tables, &task.id.workload);
     }
 
-    /// A task is written.
+    /// Adds a newly written task to the counts.
     pub(super) fn count_task(&mut self, tables: &Tables, task: &Task) {
         let counts = self.counts.entry(task.id.workload.clone()).or_default();
         counts.settled += u32::from(is_settled(tables, task));
@@ -61,7 +61,7 @@ impl Progress {
         self.judge(tables, &task.id.workload);
     }
 
-    /// A workload was written, or a node on which it has tasks came or went.
+    /// Recounts a workload's tasks, after the workload was written or one of its nodes changed liveness.
     pub(super) fn recount(&mut self, tables: &Tables, name: &WorkloadName) {
         self.counts.remove(name);
         let first = TaskId { workload: name.clone(), slot: 0 };
@@ -70,7 +70,7 @@ impl Progress {
         self.judge(tables, name);
     }
 
-    /// Looks again at the workloads of some tasks.
+    /// Recounts the workloads that the given tasks belong to.
     pub(super) fn recount_all<'a>(&mut self, tables: &Tables, tasks: impl IntoIterator<Item = &'a TaskId>) {
         let names: BTreeSet<&WorkloadName> = tasks.into_iter().map(|task| &task.workload).collect();
         names.into_iter().for_each(|name| self.recount(tables, name));
@@ -96,8 +96,8 @@ impl Progress {
     }
 }
 
-/// Whether something is to happen without any other change: a run has a deadline, the next one comes, or a job is deleted after a
-/// while.
+/// Whether a workload may need action just because time passes: a run's deadline, a cron schedule, or a job's
+/// TTL.
 fn waits_for_time(workload: &Workload) -> bool {
     let is_kept_for_ever = workload.spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none());
     workload.is_at_work() || workload.spec.cron.is_some() || !is_kept_for_ever

@@ -1,14 +1,15 @@
-//! Replies to recent requests, so that a repeated request isn't done twice.
+//! Request deduplication: caches the replies to recent requests, so that a retried request isn't applied
+//! twice.
 
 use crate::outcome::Reply;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How many replies are kept. At 100 writes a second, over a minute.
+/// Number of replies retained. At 100 writes per second, this covers more than a minute.
 pub const REQUESTS_KEPT: usize = 8192;
 
-/// The last requests that were granted. A refused one may be repeated: it
-/// changed nothing.
+/// The replies to the most recent successful requests. Rejected requests aren't cached: they changed nothing
+/// and are safe to retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requests {
     order: VecDeque<String>,
@@ -17,19 +18,19 @@ pub struct Requests {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Remembered {
-    /// Digest of the operation, to notice an id that is used for two.
+    /// Digest of the operation, to detect a request ID that is reused for a different operation.
     digest: u64,
     reply: Reply,
 }
 
-/// What is known of a request id.
+/// The result of looking up a request ID in the reply cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Known<'a> {
-    /// Nothing.
+    /// The request ID isn't in the cache.
     New,
-    /// The same request was granted.
+    /// The same request has already succeeded with this reply.
     Repeated(&'a Reply),
-    /// Another request had this id.
+    /// A different request has already used this ID.
     Reused,
 }
 
@@ -42,7 +43,7 @@ impl Requests {
         }
     }
 
-    /// Keeps which requests were granted, and not what was answered.
+    /// Clears the cached replies, but keeps which requests succeeded.
     pub(super) fn forget_replies(&mut self) {
         self.replies.values_mut().for_each(|known| known.reply = Reply::Done);
     }

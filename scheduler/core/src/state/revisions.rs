@@ -1,4 +1,4 @@
-//! Which earlier revisions of a workload are still good for something.
+//! Determines which earlier revisions of a workload are still needed.
 
 use super::State;
 use dray_model::Workload;
@@ -7,7 +7,8 @@ use dray_model::spec::Template;
 use std::sync::Arc;
 
 impl State {
-    /// The revision that comes back if a user undoes the present one: the last before it that was another and hasn't failed.
+    /// Returns the revision that a rollback restores: the latest earlier revision that has a different
+    /// template and hasn't failed.
     pub(crate) fn way_back(&self, workload: &Workload) -> Option<u64> {
         let template = |revision| self.template(&workload.name, revision);
         let present = template(workload.revision);
@@ -16,13 +17,13 @@ impl State {
         worked.find(|revision| template(*revision).is_some_and(|other| Some(other) != present))
     }
 
-    /// Whether a task runs a revision, or is about to.
+    /// Whether a revision is the workload's current one or is still used by a task.
     pub(super) fn is_run(&self, name: &WorkloadName, revision: u64) -> bool {
         let is_present = self.workload(name).is_some_and(|workload| workload.revision == revision);
         is_present || self.progress.has_revision(name, revision)
     }
 
-    /// The templates whose images may not go: those that are run, and those that may come back.
+    /// Returns the templates whose images must be kept: those in use and those that a rollback may restore.
     pub(super) fn templates_in_need(&self) -> Vec<&Template> {
         let mut needed = Vec::new();
         for (name, revisions) in &self.tables.templates {

@@ -1,4 +1,4 @@
-//! The cluster's secrets, who uses them, and how long earlier values are kept.
+//! The cluster's secrets: storage, which objects use them, and retention of previous values.
 
 use super::State;
 use dray_model::ids::{NodeName, WorkloadName};
@@ -8,17 +8,17 @@ use dray_model::{Task, TaskPhase, Workload};
 use std::sync::Arc;
 
 impl State {
-    /// The secrets of all kinds.
+    /// Returns the secrets of all kinds.
     pub fn secrets(&self) -> impl Iterator<Item = &Secret> {
         self.tables.secrets.values()
     }
 
-    /// One secret.
     pub fn secret(&self, id: &SecretId) -> Option<&Secret> {
         self.tables.secrets.get(&id.to_string())
     }
 
-    /// The workloads and checkpoints that need a secret, as `workload/shop`. Workloads that are being deleted need none.
+    /// Returns the workloads and checkpoints that use a secret, formatted like `workload/shop`. Workloads
+    /// that are being deleted don't count.
     pub fn users_of_secret(&self, id: &SecretId) -> Vec<String> {
         let uses = |template: &Template| template.sources().any(|source| source.id == *id);
         let needs = |workload: &&Workload| {
@@ -34,7 +34,8 @@ impl State {
         workloads.chain(checkpoints.map(|checkpoint| format!("checkpoint/{}", checkpoint.name))).collect()
     }
 
-    /// Whether a task uses this source that a node runs, or that is moving to the node.
+    /// Whether a node may fetch a secret value: a task that runs on the node or is migrating to it must
+    /// reference the value.
     pub fn may_fetch(&self, node: &NodeName, wanted: &Source) -> bool {
         let here = self
             .tasks_on(node)
@@ -45,13 +46,13 @@ impl State {
             .filter(|migration| migration.is_undecided() && migration.target == *node);
         let tasks = here.chain(moves.filter_map(|migration| self.task(&migration.task)));
         let templates = tasks.filter_map(|task| self.template(&task.id.workload, task.revision));
-        // The pin isn't compared: the node may not have heard of the latest one yet.
+        // Don't compare the pinned fingerprint: the node may not have received the latest one yet.
         templates
             .flat_map(|template| template.sources())
             .any(|source| (&source.id, &source.key) == (&wanted.id, &wanted.key))
     }
 
-    /// Pretends that a secret has these keys. Only for a copy of the state in which a request is rehearsed.
+    /// Creates a placeholder secret with the given keys. Use only on a copy of the state for a dry run.
     pub fn assume_secret(&mut self, id: &SecretId, keys: &[String]) {
         let present = |key| Some(self.secret(id)?.values.get(key)?.fingerprint);
         let value = |key| Sealed { fingerprint: present(key).unwrap_or_default(), ..Sealed::default() };
@@ -59,7 +60,7 @@ impl State {
         self.put_secret(id, "", values);
     }
 
-    /// Gives a secret these values. It keeps the earlier ones until [`State::forget_former_values`].
+    /// Sets a secret's values. Previous values are kept until [`State::forget_former_values`].
     pub(crate) fn put_secret(&mut self, id: &SecretId, project: &str, values: Values) {
         let mut secret = Secret {
             id: id.clone(),
@@ -80,7 +81,7 @@ impl State {
         self.tables.secrets.remove(&id.to_string());
     }
 
-    /// Forgets those earlier values of a secret that no workload, revision or checkpoint means.
+    /// Removes the previous values of a secret that no workload, revision or checkpoint is pinned to.
     pub(crate) fn forget_former_values(&mut self, id: &SecretId) {
         let Some(secret) = self.secret(id) else { return };
         let revisions =
@@ -94,7 +95,8 @@ impl State {
         self.tables.secrets.entry(id.to_string()).and_modify(|secret| secret.former = former);
     }
 
-    /// Changes the pins of all revisions of a workload while its tasks run on. Returns whether any pin is another one now.
+    /// Updates the secret pins in all revisions of a workload without restarting its tasks. Returns whether
+    /// any pin changed.
     pub(crate) fn repin(&mut self, name: &WorkloadName, repinned: impl Fn(&Template) -> Template) -> bool {
         let Some(old) = self.tables.templates.get_mut(name) else { return false };
         let new = old.iter().map(|(revision, template)| (*revision, Arc::new(repinned(template)))).collect();
@@ -107,7 +109,7 @@ impl State {
         true
     }
 
-    /// A template whose sources mean for ever what they mean now.
+    /// Returns a copy of a template with each secret reference pinned to its current value.
     pub(crate) fn with_secrets_pinned(&self, template: &Template) -> Template {
         template.with_pins(|source, _| source.fingerprint(self.secret(&source.id)?.version(source)?))
     }

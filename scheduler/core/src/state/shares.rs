@@ -1,8 +1,9 @@
-//! Which nodes keep each image, and each checkpoint, for its own sake, so that it outlives the loss of a node.
+//! Index of the keepers of each image and checkpoint: the nodes that store it for redundancy, so that it
+//! survives the loss of a node.
 //!
-//! Derived from the tables and kept true with every write. Nodes are chosen by rendezvous hashing: each node has a rank for
-//! each object, and the best few have it. So a node that comes or goes changes little, and costs one comparison for each
-//! object.
+//! The index is derived from the tables and updated on every write. Keepers are chosen by rendezvous hashing:
+//! each node has a rank for each object, and the top-ranked nodes store it. Adding or removing a node
+//! therefore changes few assignments, and costs one comparison per object.
 
 use super::Tables;
 use crate::hash::digest;
@@ -11,10 +12,10 @@ use dray_model::image::Image;
 use dray_model::{Checkpoint, CheckpointPhase, Liveness, Node};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// On how many nodes every image is kept, if there are as many.
+/// Number of nodes that store each image, if the cluster has that many.
 pub const IMAGE_COPIES: usize = 3;
 
-/// On how many nodes every checkpoint is kept, if there are as many.
+/// Number of nodes that store each checkpoint, if the cluster has that many.
 pub const CHECKPOINT_COPIES: usize = 2;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +39,7 @@ impl Shares {
         self.checkpoints.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// An image was written or, if it isn't in the tables any more, removed.
+    /// Updates an image's keepers after the image was written to or removed from the tables.
     pub(super) fn update_image(&mut self, tables: &Tables, reference: &str) {
         match tables.images.get(reference) {
             Some(image) => self.images.insert(reference.to_owned(), keepers(&tables.nodes, image)),
@@ -46,7 +47,7 @@ impl Shares {
         };
     }
 
-    /// A checkpoint was written or, if it isn't in the tables any more, removed.
+    /// Updates a checkpoint's keepers after the checkpoint was written to or removed from the tables.
     pub(super) fn update_checkpoint(&mut self, tables: &Tables, name: &CheckpointName) {
         match tables.checkpoints.get(name) {
             Some(checkpoint) => self.checkpoints.insert(name.clone(), share(&tables.nodes, checkpoint)),
@@ -54,7 +55,8 @@ impl Shares {
         };
     }
 
-    /// A node came, or went. Returns the nodes that keep other images than before.
+    /// Updates all keepers after a node became ready, was lost or was removed. Returns the nodes whose set of
+    /// images changed.
     pub(super) fn update_node(&mut self, tables: &Tables, name: &NodeName) -> BTreeSet<NodeName> {
         let ready = tables.nodes.get(name).is_some_and(|node| node.liveness == Liveness::Ready);
         let mut concerned = BTreeSet::new();
@@ -83,7 +85,7 @@ impl Shares {
     }
 }
 
-/// Puts a node where it belongs among the best.
+/// Inserts a node into a ranked list, and truncates the list to `copies` entries.
 fn enter<R: Ord>(best: &mut Vec<NodeName>, copies: usize, name: &NodeName, rank: impl Fn(&NodeName) -> R) {
     if !best.contains(name) {
         let at = best.partition_point(|other| rank(other) < rank(name));
@@ -92,7 +94,7 @@ fn enter<R: Ord>(best: &mut Vec<NodeName>, copies: usize, name: &NodeName, rank:
     }
 }
 
-/// The best of all nodes that are there.
+/// Returns the `copies` top-ranked ready nodes.
 fn best<R: Ord>(
     nodes: &BTreeMap<NodeName, Node>,
     copies: usize,
@@ -112,7 +114,7 @@ fn keepers(nodes: &BTreeMap<NodeName, Node>, image: &Image) -> Vec<NodeName> {
     best(nodes, IMAGE_COPIES, |node| weight(&image.digest, node))
 }
 
-/// The node that took a checkpoint is the first to keep it.
+/// Returns a node's rank as keeper of a checkpoint. The node that took the checkpoint ranks first.
 fn rank(checkpoint: &Checkpoint, node: &NodeName) -> (bool, u64) {
     (*node != checkpoint.node, weight(checkpoint.name.as_str(), node))
 }

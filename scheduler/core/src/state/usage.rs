@@ -1,5 +1,5 @@
-//! What is taken of each node. Derived from the tables and kept true with
-//! every write, so that no decision has to add up all tasks.
+//! Index of the resources reserved on each node. It is derived from the tables and updated on every write, so
+//! that no decision has to sum over all tasks.
 
 use super::Tables;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
@@ -9,20 +9,20 @@ use dray_model::spec::{Container, Template};
 use dray_model::{Migration, Task, TaskPhase, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What tasks take of a node.
+/// The resources that tasks reserve on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Taken {
-    /// What they ask for.
+    /// Sum of the tasks' resource requests.
     pub amounts: Amounts,
-    /// What they count for when nodes are compared: what asks for nothing needs something, too.
+    /// The amounts used for node scoring, in which a task without requests counts with default values.
     pub(crate) weight: Amounts,
 }
 
-/// What a task counts for that asks for no processor, or for no memory.
+/// Default CPU and memory used for scoring a task that requests none.
 const UNASKED: Amounts = Amounts { cpu_millis: 100, memory_bytes: 64 << 20, pids: 0, disk_bytes: 0 };
 
 impl Taken {
-    /// By one task.
+    /// Returns the reservation of one task with the given requests.
     pub(crate) fn by(needs: Amounts) -> Taken {
         let or = |asked: u64, unasked: u64| if asked == 0 { unasked } else { asked };
         let weight = Amounts {
@@ -34,19 +34,17 @@ impl Taken {
         Taken { amounts: needs, weight }
     }
 
-    /// Both.
     #[must_use]
     pub(crate) fn plus(self, other: Taken) -> Taken {
         Taken { amounts: self.amounts.plus(other.amounts), weight: self.weight.plus(other.weight) }
     }
 
-    /// What is left without the other.
     #[must_use]
     pub(crate) fn minus(self, other: Taken) -> Taken {
         Taken { amounts: self.amounts.minus(other.amounts), weight: self.weight.minus(other.weight) }
     }
 
-    /// How much of a node's scarcest resource that is, in thousandths.
+    /// Returns the reserved fraction of a node's CPU or memory, whichever is higher, in thousandths.
     pub(crate) fn permille(self, capacity: Amounts) -> u64 {
         let share = |taken: u64, has: u64| taken.saturating_mul(1000).checked_div(has).unwrap_or(0);
         let cpu = share(self.weight.cpu_millis, capacity.cpu_millis);
@@ -54,21 +52,20 @@ impl Taken {
     }
 }
 
-/// What is taken of one node.
+/// The reservations on one node, and the tasks that hold them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeUse {
-    /// By the tasks it owns that have not ended, and by migrations to it
-    /// that aren't decided.
+    /// Resources reserved by the node's tasks that haven't stopped, and by undecided migrations to the node.
     pub taken: Taken,
-    /// All tasks that it owns, ended ones included.
+    /// All tasks that the node owns, including stopped ones.
     pub tasks: BTreeSet<TaskId>,
-    /// What the tasks in `taken` have of its counted resources.
+    /// Counted resources reserved by the tasks included in `taken`.
     pub counted: Counted,
-    /// How many of the tasks in `taken` each workload has.
+    /// Number of tasks included in `taken`, per workload.
     pub workloads: BTreeMap<WorkloadName, u64>,
 }
 
-/// What one task reserves.
+/// The resources that one task reserves.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub(crate) workload: &'a WorkloadName,
@@ -77,7 +74,7 @@ pub(crate) struct Claim<'a> {
 }
 
 impl<'a> Claim<'a> {
-    /// On the task's own node, where its volumes are counted apart.
+    /// Returns a task's claim on its current node. Its volumes are accounted for separately.
     pub(super) fn of(tables: &'a Tables, task: &'a Task) -> Claim<'a> {
         static NOTHING: Counted = Counted::new();
         let template = tables.templates.get(&task.id.workload).and_then(|all| all.get(&task.revision));
@@ -88,7 +85,7 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// On a node to which the task migrates: its volumes go along.
+    /// Returns a task's claim on a migration target, including its volumes.
     fn on_target(tables: &'a Tables, id: &TaskId) -> Option<Claim<'a>> {
         let claim = Claim::of(tables, tables.tasks.get(id)?);
         let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
@@ -121,7 +118,7 @@ impl NodeUse {
     }
 }
 
-#[expect(clippy::disallowed_types, reason = "it is never iterated, and a placement looks up every node")]
+#[expect(clippy::disallowed_types, reason = "the map is never iterated, and placement looks up every node")]
 type ByNode = std::collections::HashMap<NodeName, NodeUse>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -130,14 +127,15 @@ pub(super) struct Usage {
     nothing: NodeUse,
 }
 
-/// What a task of a template needs: enough for all containers that run together, and for each init container alone.
+/// Returns a template's effective requests: per resource, the sum over the containers that run together, or
+/// the largest init container's request if that is higher.
 pub(crate) fn needs(template: &Template) -> Amounts {
     let of = |init| template.containers.iter().filter(move |one| one.is_init == init).map(needs_of_container);
     let together = of(false).fold(Amounts::default(), Amounts::plus);
     of(true).fold(together, |most, init| most.plus(init.minus(most)))
 }
 
-/// What a container needs: its requests; where there is none, its limits.
+/// Returns a container's resource requests. A missing request defaults to the limit.
 fn needs_of_container(container: &Container) -> Amounts {
     let resources = container.resources;
     let (asked, most) = (resources.requests, resources.limits);
@@ -197,7 +195,7 @@ impl Usage {
         }
     }
 
-    /// A volume takes its reservation, however full it is. So does each of its replicas.
+    /// Accounts for a volume and each of its replicas at the full reserved size, regardless of actual usage.
     pub(super) fn count_volume(&mut self, volume: &Volume) {
         for node in places(volume) {
             let entry = self.nodes.entry(node.clone()).or_default();
@@ -214,7 +212,7 @@ impl Usage {
         }
     }
 
-    /// Keeps no entry that says nothing, so that equal states are equal.
+    /// Removes a node's entry if it is empty, so that equivalent states compare equal.
     fn tidy(&mut self, node: Option<&NodeName>) {
         if let Some(node) = node
             && self.nodes.get(node) == Some(&self.nothing)
@@ -224,22 +222,23 @@ impl Usage {
     }
 }
 
-/// The nodes that have a volume or its second copy.
+/// Returns the nodes that hold a volume or one of its replicas.
 fn places(volume: &Volume) -> impl Iterator<Item = &NodeName> {
     [&volume.node].into_iter().chain(volume.replicas().map(|replica| &replica.node))
 }
 
-/// So many bytes of the disk, and nothing else.
+/// Returns a resource amount that consists only of disk space.
 pub(crate) fn disk(bytes: u64) -> Amounts {
     Amounts { disk_bytes: bytes, ..Amounts::default() }
 }
 
-/// Whether a task's node has reported that it no longer runs. That frees its reservation, so it is final for the epoch.
+/// Whether a task's node has reported that the task no longer runs. This frees the task's reservation, so it
+/// is final for the epoch.
 pub(crate) fn has_stopped(task: &Task) -> bool {
     matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited)
 }
 
-/// What a task takes of a node to which it moves: its volumes go along.
+/// Returns the resources that a task needs on a migration target, including its volumes.
 pub(super) fn needs_of(tables: &Tables, id: &TaskId) -> Amounts {
     Claim::on_target(tables, id).map(|claim| claim.amounts).unwrap_or_default()
 }

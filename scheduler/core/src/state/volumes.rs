@@ -1,4 +1,4 @@
-//! The cluster's volumes, and what nodes still have to remove of them.
+//! The cluster's volumes, and the volume directories that nodes have yet to remove.
 
 use super::Tables;
 use dray_model::ids::{NodeName, TaskId};
@@ -6,39 +6,39 @@ use dray_model::{Volume, VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All volumes.
+/// The table of all volumes and of pending directory removals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volumes {
     records: BTreeMap<VolumeId, Volume>,
-    /// The directories that nodes are told to remove. A node removes a volume for no other reason.
+    /// Volume directories that each node must remove. A node never removes a volume for any other reason.
     discarded: BTreeMap<NodeName, BTreeSet<VolumeDir>>,
 }
 
 impl Volumes {
-    /// All volumes, by name.
+    /// Returns all volumes, keyed by ID.
     pub fn records(&self) -> &BTreeMap<VolumeId, Volume> {
         &self.records
     }
 
-    /// The volumes that a slot has. Those that it has left behind are no longer among them. All are on the same node.
+    /// Returns a slot's volumes, excluding detached ones. They are all on the same node.
     pub fn of_slot(&self, slot: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         self.all_of_slot(slot).filter(|volume| !volume.id.is_left_behind())
     }
 
-    /// The volumes that a slot has or had.
+    /// Returns a slot's volumes, including detached ones.
     pub fn all_of_slot(&self, slot: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         let slot = slot.clone();
         let first = VolumeId { task: slot.clone(), name: String::new() };
         self.records.range(first..).map(|(_, volume)| volume).take_while(move |volume| volume.id.task == slot)
     }
 
-    /// The volumes that a node has.
+    /// Returns the volumes on a node.
     pub fn on_node(&self, node: &NodeName) -> impl Iterator<Item = &Volume> + use<'_> {
         let node = node.clone();
         self.records.values().filter(move |volume| volume.node == node)
     }
 
-    /// The directories that a node has to remove.
+    /// Returns the volume directories that a node must remove.
     pub fn discarded_on(&self, node: &NodeName) -> impl Iterator<Item = &VolumeDir> + use<'_> {
         self.discarded.get(node).into_iter().flatten()
     }
@@ -55,7 +55,7 @@ impl Volumes {
         self.discarded.entry(node.clone()).or_default().insert(dir);
     }
 
-    /// A node no longer has a directory.
+    /// Records that a node has removed a directory. Returns whether the removal was pending.
     pub(super) fn discarded(&mut self, node: &NodeName, dir: &VolumeDir) -> bool {
         let Some(dirs) = self.discarded.get_mut(node) else { return false };
         let was_there = dirs.remove(dir);
@@ -65,14 +65,14 @@ impl Volumes {
         was_there
     }
 
-    /// A node has left the cluster.
+    /// Drops the pending removals of a node that has left the cluster.
     pub(super) fn forget_node(&mut self, node: &NodeName) {
         self.discarded.remove(node);
     }
 }
 
 impl Tables {
-    /// The volumes that go wherever a task goes: all of its slot, if its template has any.
+    /// Returns the volumes that migrate with a task: all volumes of its slot, if its template declares any.
     pub(super) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         let revisions = self.templates.get(&id.workload);
         let template = self.tasks.get(id).and_then(|task| revisions?.get(&task.revision));

@@ -1,12 +1,13 @@
-//! The state without what is written for people.
+//! Strips human-readable text from the state, so that Raft replicas can be compared.
 //!
-//! Replicas of different versions may say the same thing in other words. That must not count as a difference between
-//! them: nothing is ever decided by it.
+//! Replicas running different versions may word the same message differently. That must not count as
+//! divergence, because no decision depends on the text.
 
 use super::{Events, Tables};
 
 impl Tables {
-    /// Everything that decisions go by.
+    /// Returns the tables without events, messages and cached replies, leaving only the data that decisions
+    /// depend on.
     pub(crate) fn without_words(self) -> Tables {
         let mut tables = self;
         tables.events = Events::default();

@@ -1,5 +1,5 @@
-//! The only ways to change the state. Each keeps the indexes true, notes the change for those who watch, and notes whom it
-//! concerns: the nodes that have to be told something else from now on.
+//! All mutations of the state. Each one keeps the indexes consistent, records the change for watchers, and
+//! marks the affected nodes, whose assignments must be sent again.
 
 use super::{Addresses, Grants, Identity, Requests, State};
 use crate::council::Councils;
@@ -15,12 +15,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 impl State {
-    /// Names the user who causes all events from now on.
+    /// Sets the user to whom subsequent events are attributed.
     pub(crate) fn set_user(&mut self, user: Option<String>) {
         self.user = user;
     }
 
-    /// The user whose command is being applied.
+    /// Returns the user whose command is being applied.
     pub(crate) fn user(&self) -> Option<&str> {
         self.user.as_deref()
     }
@@ -37,7 +37,7 @@ impl State {
         changes
     }
 
-    /// Whom the changes since the last call concern.
+    /// Returns the nodes affected by the changes since the last call.
     pub(crate) fn take_concerned(&mut self) -> Concerned {
         std::mem::take(&mut self.concerned)
     }
@@ -47,7 +47,7 @@ impl State {
         self.concerned = Concerned::everyone();
     }
 
-    /// Changes who answers when there is no leader.
+    /// Edits the witness nodes, which agents consult when there is no leader.
     pub(crate) fn edit_councils(&mut self, edit: impl FnOnce(&mut Councils)) {
         let before = self.councils().since();
         edit(&mut self.tables.councils);
@@ -62,7 +62,7 @@ impl State {
         &mut self.tables.identity
     }
 
-    /// Gives out only epochs and migration ids above `floor` from now on.
+    /// Ensures that all future epochs and migration IDs are above `floor`.
     pub(crate) fn skip_ids_below(&mut self, floor: u64) {
         self.tables.grants.skip_below(floor);
         self.tables.migrations.skip_below(floor);
@@ -72,7 +72,8 @@ impl State {
         &mut self.tables.addresses
     }
 
-    /// The address for a new service, if there is one left. A name gets the address that it has had, because clients keep it.
+    /// Allocates a service IP, or returns `None` if the range is exhausted. A recreated workload gets its
+    /// previous IP, because clients cache it.
     pub(crate) fn allocate_service_address(&mut self, name: &WorkloadName) -> Option<Ipv4Addr> {
         self.tables.service_addresses.rejoin(name.as_str())
     }
@@ -89,14 +90,15 @@ impl State {
         &mut self.tables.requests
     }
 
-    /// Writes a workload. The template of a new revision means what its image's name leads to now.
+    /// Creates or updates a workload. A new revision's template is pinned to the current image digests and
+    /// secret values.
     pub(crate) fn put_workload(&mut self, mut workload: Workload) {
         let name = workload.name.clone();
         if self.template(&name, workload.revision).is_none() {
             let template = self.pinned(&self.with_secrets_pinned(&workload.spec.template));
             self.tables.templates.entry(name.clone()).or_default().insert(workload.revision, template.into());
         }
-        // The spec of a checkpoint has pins. They hold for the first revision only.
+        // A spec restored from a checkpoint contains pins, which apply only to the first revision.
         workload.spec.template = workload.spec.template.without_pins();
         match workload.spec.template.affinity.names_workloads() {
             true => self.neighborly.insert(name.clone()),
@@ -114,19 +116,19 @@ impl State {
         }
         self.progress.recount(&self.tables, &name);
         self.forget_unused_templates(&name);
-        // Its migrations' targets are told what becomes of the task if they are lost.
+        // Migration targets receive the workload's node loss policy.
         self.concern_movers(|migration| migration.task.workload == name);
         self.concern_keepers_of_former_images();
         self.changes.push(Change::Workload(name));
     }
 
-    /// Writes the template of a revision that is as an earlier one, before its workload is written. It means the same content
-    /// of its image.
+    /// Stores the template of a revision that repeats an earlier one, keeping its pinned images. Call this
+    /// before writing the workload.
     pub(crate) fn keep_template(&mut self, name: &WorkloadName, revision: u64, template: Arc<Template>) {
         self.tables.templates.entry(name.clone()).or_default().insert(revision, template);
     }
 
-    /// Changes the template of a revision so that its tasks run on.
+    /// Updates a revision's template in place, without restarting its tasks.
     pub(crate) fn adjust_template(&mut self, name: &WorkloadName, revision: u64, to: &Template) {
         let Some(adjusted) = self.template(name, revision).map(|present| present.adjusted(to)) else {
             return;
@@ -167,7 +169,7 @@ impl State {
         }
     }
 
-    /// Writes a task, new or changed.
+    /// Creates or updates a task.
     pub(crate) fn put_task(&mut self, mut task: Task) {
         let old = self.tables.tasks.get(&task.id).cloned();
         task.paused &= old.as_ref().is_some_and(|old| task.keeps_pause_of(old));
@@ -180,7 +182,7 @@ impl State {
         }
         self.usage.count_task(&self.tables, &task);
         self.progress.count_task(&self.tables, &task);
-        // That a node did what it was told is no news for it.
+        // A status change that only confirms the assignment doesn't affect any node.
         if !same {
             old.iter().for_each(|old| self.concern_task(old));
             self.concern_task(&task);
@@ -199,7 +201,7 @@ impl State {
         self.changes.push(Change::Task(id));
     }
 
-    /// Changes a task that exists.
+    /// Edits a task. Does nothing if the task doesn't exist.
     pub(crate) fn edit_task(&mut self, id: &TaskId, edit: impl FnOnce(&mut Task)) {
         if let Some(mut task) = self.task(id).cloned() {
             edit(&mut task);
@@ -207,8 +209,7 @@ impl State {
         }
     }
 
-    /// Forgets a task, frees its address, and sees to it that its epochs are
-    /// never given out again.
+    /// Removes a task, frees its IP address, and ensures that its epochs are never reused.
     pub(crate) fn remove_task(&mut self, id: &TaskId) {
         let Some(task) = self.task(id).cloned() else { return };
         self.usage.drop_task(&self.tables, &task);
@@ -223,7 +224,7 @@ impl State {
         self.changes.push(Change::Task(id.clone()));
     }
 
-    /// Writes a node, new or changed.
+    /// Creates or updates a node.
     pub(crate) fn put_node(&mut self, node: Node) {
         let name = node.name.clone();
         let (liveness, addresses) = (node.liveness, addresses_of(&node));
@@ -240,7 +241,7 @@ impl State {
         self.changes.push(Change::Node(name));
     }
 
-    /// Changes a node that exists.
+    /// Edits a node. Does nothing if the node doesn't exist.
     pub(crate) fn edit_node(&mut self, name: &NodeName, edit: impl FnOnce(&mut Node)) {
         if let Some(mut node) = self.node(name).cloned() {
             edit(&mut node);
@@ -258,7 +259,8 @@ impl State {
         self.changes.push(Change::Node(node.name.clone()));
     }
 
-    /// A node came or went: others may have to keep what it would.
+    /// Updates the indexes after a node's liveness changed or it was removed. Other nodes may have to store
+    /// its images and checkpoints.
     fn share_anew(&mut self, name: &NodeName) {
         self.progress.recount_all(&self.tables, &self.usage.of_node(name).tasks);
         let concerned = self.shares.update_node(&self.tables, name);
@@ -266,7 +268,7 @@ impl State {
         self.concerned.duties = true;
     }
 
-    /// Begins a session of a node, numbered by the log.
+    /// Starts a new session for a node. The session ID is the current log index.
     pub(crate) fn begin_session(&mut self, name: &NodeName) -> u64 {
         let session = self.tables.applied;
         self.tables.sessions.insert(name.clone(), session);
@@ -277,7 +279,7 @@ impl State {
         self.tables.migrations.number()
     }
 
-    /// Writes a migration, new or changed.
+    /// Creates or updates a migration.
     pub(crate) fn put_migration(&mut self, migration: Migration) {
         if let Some(old) = self.migration(migration.id).cloned() {
             self.usage.drop_migration(&self.tables, &old);
@@ -288,7 +290,7 @@ impl State {
         self.concerned.nodes.extend([migration.source.clone(), migration.target.clone()]);
         let forgotten = self.tables.migrations.put(migration);
         self.changes.extend(forgotten.map(Change::Migration));
-        // A group is frozen together: each member hears of the others.
+        // A migration group is frozen together, so the nodes of every member need this update.
         self.concern_movers(|other| other.id == id || (group.is_some() && other.group == group));
     }
 
@@ -296,7 +298,7 @@ impl State {
         self.tables.migrations.mark_cleaned(id);
     }
 
-    /// Writes an image, new or changed. Templates that have waited for its name mean it from now on.
+    /// Creates or updates an image. Templates with an unpinned reference to the image are pinned to it.
     pub(crate) fn put_image(&mut self, image: Image) {
         let revisions = self.tables.templates.values_mut().flat_map(|revisions| revisions.values_mut());
         for template in revisions.filter(|template| template.images().any(|name| name == image.reference)) {
@@ -310,12 +312,13 @@ impl State {
         self.changes.push(Change::Image(reference));
     }
 
-    /// Notes that a node has an image, or no longer has it. That concerns no other node.
+    /// Records whether a node holds an image. Other nodes aren't marked as affected, unless the last holder
+    /// is gone.
     pub(crate) fn set_holder(&mut self, reference: &str, node: &NodeName, has: bool) {
         let Some(image) = self.tables.images.get_mut(reference) else { return };
         let changed = if has { image.holders.insert(node.clone()) } else { image.holders.remove(node) };
         if image.holders.is_empty() {
-            // Nobody could fetch it.
+            // No node could fetch the image anymore.
             self.remove_image(reference);
         } else if changed {
             self.concerned.nodes.insert(node.clone());
@@ -330,7 +333,7 @@ impl State {
         self.changes.push(Change::Image(reference.to_owned()));
     }
 
-    /// Writes a volume, new or changed.
+    /// Creates or updates a volume.
     pub(crate) fn put_volume(&mut self, volume: Volume) {
         self.concern_volume(&volume);
         self.uncount_volume(&volume.id);
@@ -338,7 +341,7 @@ impl State {
         self.tables.volumes.put(volume);
     }
 
-    /// Forgets a volume. Its node keeps what it has until it is told to remove that.
+    /// Removes a volume's record. Its node keeps the data until it is told to discard the directory.
     pub(crate) fn remove_volume(&mut self, id: &VolumeId) {
         self.uncount_volume(id);
         if let Some(volume) = self.tables.volumes.remove(id) {
@@ -354,7 +357,7 @@ impl State {
         }
     }
 
-    /// Has a node remove a volume's directory. A node that has left the cluster isn't told anything.
+    /// Instructs a node to remove a volume directory. Does nothing if the node has left the cluster.
     pub(crate) fn discard_volume(&mut self, node: &NodeName, dir: VolumeDir) {
         if self.node(node).is_some() {
             self.tables.volumes.discard(node, dir);
@@ -362,7 +365,7 @@ impl State {
         }
     }
 
-    /// Notes that a node no longer has a volume's directory that it was told to remove.
+    /// Records that a node has removed a discarded volume directory.
     pub(crate) fn volume_discarded(&mut self, node: &NodeName, dir: &VolumeDir) {
         if self.tables.volumes.discarded(node, dir) {
             self.concerned.nodes.insert(node.clone());
@@ -373,21 +376,23 @@ impl State {
         self.tables.volumes.forget_node(node);
     }
 
-    /// The nodes that have a workload's volumes are told how often to replicate them.
+    /// Marks the nodes that hold a workload's volumes as affected, because they receive the replication
+    /// interval.
     fn concern_volumes_of(&mut self, workload: &WorkloadName) {
         let theirs =
             self.tables.volumes.records().values().filter(|volume| volume.id.task.workload == *workload);
         self.concerned.nodes.extend(theirs.map(|volume| volume.node.clone()));
     }
 
-    /// Nodes that send second copies to another one are told its address.
+    /// Marks the nodes that replicate volumes to node `name` as affected, because they receive its address.
     fn concern_copied_to(&mut self, name: &NodeName) {
         let volumes = self.tables.volumes.records().values();
         let copied = volumes.filter(|volume| volume.copy.as_ref().is_some_and(|copy| copy.node == *name));
         self.concerned.nodes.extend(copied.map(|volume| volume.node.clone()));
     }
 
-    /// A volume concerns its node, and those between which its task moves.
+    /// Marks as affected a volume's node, its replica's node, and the nodes that its task is migrating
+    /// between.
     fn concern_volume(&mut self, volume: &Volume) {
         self.concerned.nodes.insert(volume.node.clone());
         self.concerned.nodes.extend(volume.copy.iter().map(|copy| copy.node.clone()));
@@ -395,7 +400,7 @@ impl State {
         self.changes.push(Change::Volume(volume.id.clone()));
     }
 
-    /// Writes a checkpoint, new or changed.
+    /// Creates or updates a checkpoint.
     pub(crate) fn put_checkpoint(&mut self, checkpoint: Checkpoint) {
         let name = checkpoint.name.clone();
         self.tables.checkpoints.insert(name.clone(), checkpoint);
@@ -414,14 +419,14 @@ impl State {
         self.changes.push(Change::Checkpoint(name));
     }
 
-    /// A task concerns its owner, and the nodes between which it moves.
+    /// Marks as affected a task's node and the nodes that the task is migrating between.
     pub(super) fn concern_task(&mut self, task: &Task) {
         self.concerned.nodes.extend(task.node.clone());
         self.concerned.duties |= task.restore.is_some();
         self.concern_movers(|migration| migration.task == task.id);
     }
 
-    /// A node concerns itself, and those that move tasks with it.
+    /// Marks as affected a node and its peers in unfinished migrations.
     fn concern_node(&mut self, name: &NodeName) {
         self.concerned.nodes.insert(name.clone());
         self.concern_movers(|migration| migration.source == *name || migration.target == *name);
@@ -432,7 +437,8 @@ impl State {
         self.concerned.nodes.extend(open.flat_map(|m| [m.source.clone(), m.target.clone()]));
     }
 
-    /// A former image is dropped once nothing needs it. There are few, and none most of the time.
+    /// Marks the nodes that store superseded images as affected, so that they drop an image once it is
+    /// unused. Such images are rare.
     fn concern_keepers_of_former_images(&mut self) {
         for image in self.tables.images.values().filter(|image| image.is_former()) {
             let keepers = self.shares.of_image(&image.reference);
@@ -440,7 +446,7 @@ impl State {
         }
     }
 
-    /// Notes what happened, for people.
+    /// Records a user-visible event.
     pub(crate) fn event(&mut self, level: Severity, object: String, reason: &str, message: String) {
         let position = self.tables.events.push(Event {
             index: self.tables.applied,
@@ -457,8 +463,8 @@ impl State {
     }
 }
 
-/// Whether a task begins to be ready, stops to be, begins anew, or can't be started for the first time. What is said of that stays
-/// while its node tries again.
+/// Whether a task update is a status transition: the task became ready or unready, restarted, or failed to
+/// start for the first time. The failure message persists while the node retries, so retries don't count.
 fn has_turned(old: &Task, new: &Task) -> bool {
     let is_ready = new.observed.is_ready();
     let fails = |task: &Task| task.observed.phase == TaskPhase::Failed;
@@ -469,7 +475,7 @@ fn has_turned(old: &Task, new: &Task) -> bool {
         || (is_another && !is_ready)
 }
 
-/// What nodes are told of a task.
+/// Returns the fields of a task that determine what nodes are sent.
 fn told_of(task: &Task) -> impl PartialEq + use<'_> {
     (
         &task.node,
@@ -485,7 +491,7 @@ fn told_of(task: &Task) -> impl PartialEq + use<'_> {
     )
 }
 
-/// What other nodes are told of a node.
+/// Returns the addresses of a node that are sent to other nodes.
 fn addresses_of(node: &Node) -> impl PartialEq + use<> {
     (node.about.peer_address, node.about.underlay_ip, node.overlay_ip)
 }

@@ -1,4 +1,4 @@
-//! What must be true after every command.
+//! Invariants that must hold after every command.
 
 use dray_model::assignment::Assignment;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
@@ -10,7 +10,7 @@ use scheduler_core::plan::Config;
 use scheduler_core::{Concerned, State, assignment};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Everything that one entry may not break.
+/// Checks all invariants across one log entry.
 pub(crate) fn hold(before: &State, after: &State) -> Result<(), TestCaseError> {
     states_only_advance(before, after)?;
     only_what_is_restored_is_committed(before, after)?;
@@ -29,7 +29,7 @@ pub(crate) fn hold(before: &State, after: &State) -> Result<(), TestCaseError> {
     what_is_needed_stays(before, after)
 }
 
-/// Nodes that an entry doesn't concern are to do and know what they were.
+/// The assignments of nodes that an entry doesn't mark as affected are unchanged.
 pub(crate) fn only_the_concerned_have_news(
     before: &State,
     after: &State,
@@ -44,12 +44,13 @@ pub(crate) fn only_the_concerned_have_news(
     let others = after.nodes().keys().filter(|name| before.node(name).is_some());
     for node in others.filter(|name| !concerned.nodes.contains(name) && !told_of_duties.contains(name)) {
         let (was, is) = (without_holders(before, node), without_holders(after, node));
-        prop_assert_eq!(was, is, "{} has news that doesn't concern it", node);
+        prop_assert_eq!(was, is, "the assignment of {} changed, but the node isn't marked as affected", node);
     }
     Ok(())
 }
 
-/// Who else has an image is told along with other news, or when a node asks.
+/// Returns a node's assignment without image holders, which are sent only along with other changes or on
+/// request.
 fn without_holders(state: &State, node: &NodeName) -> Assignment {
     let mut assignment = Assignment { generation: 0, ..assignment(state, node) };
     let migrating = assignment.migrations.values_mut().map(|migration| &mut migration.task);
@@ -71,11 +72,11 @@ fn states_only_advance(before: &State, after: &State) -> Result<(), TestCaseErro
         let Some(old) = before.task(id) else { continue };
         let same = old.epoch == new.epoch && old.created_ms == new.created_ms;
         let revived = old.desired == Desired::Stop && new.desired == Desired::Run;
-        prop_assert!(!(same && revived), "{} was stopped and told to run at one epoch", id);
+        prop_assert!(!(same && revived), "{} was stopped and set to run again in the same epoch", id);
         let ended = old.observed.phase == TaskPhase::Stopped;
         prop_assert!(
             !(same && ended && new.observed.phase != TaskPhase::Stopped),
-            "{} ran after its end",
+            "{} ran again after it had stopped",
             id
         );
     }
@@ -87,18 +88,18 @@ fn one_owner_and_one_address(state: &State) -> Result<(), TestCaseError> {
     let mut seen = BTreeSet::new();
     let tasks = state.tasks().values().map(|task| task.ip);
     for ip in tasks.chain(state.nodes().values().map(|node| node.overlay_ip)) {
-        prop_assert!(seen.insert(ip), "{} is given twice", ip);
-        prop_assert!(state.cidr().index(ip).is_some_and(|index| index > 1), "{} is not a host", ip);
+        prop_assert!(seen.insert(ip), "{} is allocated twice", ip);
+        prop_assert!(state.cidr().index(ip).is_some_and(|index| index > 1), "{} is not a host address", ip);
     }
     for name in state.nodes().keys() {
         for task in state.tasks_on(name) {
-            prop_assert_eq!(task.node.as_ref(), Some(name), "the index by node is wrong");
+            prop_assert_eq!(task.node.as_ref(), Some(name), "the tasks-by-node index is wrong");
         }
     }
     Ok(())
 }
 
-/// Only a user who gives tasks more while they run can have a node promise more than it has.
+/// A node becomes overcommitted only if a user raises the requests of running tasks in place.
 fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
     let adjusted = |task: &Task| {
         let template = |state: &State| state.template(&task.id.workload, task.revision).cloned();
@@ -108,7 +109,7 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
         return Ok(());
     }
     for node in after.nodes().values() {
-        // Each resource by itself: a node without free memory can still keep a replica of a volume.
+        // Compare each resource separately: a node without free memory can still hold a volume replica.
         let excess = |state: &State| state.used(&node.name).minus(node.about.room());
         prop_assert!(
             excess(after).fits(excess(before)),
@@ -120,44 +121,44 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// A task that has ended for good gets no other instance for the same revision.
+/// A task that has exited permanently gets no new instance at the same revision.
 fn what_is_done_is_not_done_again(before: &State, after: &State) -> Result<(), TestCaseError> {
     for (id, old) in before.tasks().iter().filter(|(_, task)| before.is_done(task)) {
         let same = |new: &&Task| (new.created_ms, new.revision) == (old.created_ms, old.revision);
         let Some(new) = after.task(id).filter(same).filter(|new| new.restore.is_none()) else { continue };
-        prop_assert!(new.epoch == old.epoch, "{} had ended, and was started again", id);
+        prop_assert!(new.epoch == old.epoch, "{} had finished but was restarted", id);
     }
     Ok(())
 }
 
-/// A task that may run has its volumes on its node, and no node is told to remove a volume that there is.
+/// A task that may run has its volumes on its node, and no node is told to remove an existing volume.
 fn volumes_are_with_their_tasks(state: &State) -> Result<(), TestCaseError> {
     for task in state.tasks().values().filter(|task| !state.is_vacant(task)) {
         let template = state.template(&task.id.workload, task.revision);
         for volume in state.volumes().of_slot(&task.id).filter(|_| template.is_some_and(|t| t.has_volumes()))
         {
-            prop_assert_eq!(Some(&volume.node), task.node.as_ref(), "{} is elsewhere", volume.id);
+            prop_assert_eq!(Some(&volume.node), task.node.as_ref(), "{} is not on its task's node", volume.id);
         }
     }
     for node in state.nodes().keys() {
         let discarded: BTreeSet<_> = state.volumes().discarded_on(node).collect();
         let lost = state.volumes().on_node(node).find(|volume| discarded.contains(&volume.dir));
-        prop_assert!(lost.is_none(), "{:?} is to be removed", lost);
+        prop_assert!(lost.is_none(), "{:?} exists but is marked for removal", lost);
     }
     Ok(())
 }
 
-/// Volumes change names and nodes, but no entry of these tests may make one disappear: no user deletes any.
+/// Volumes may be renamed or migrated but never disappear, because these tests never delete one.
 fn volumes_stay(before: &State, after: &State) -> Result<(), TestCaseError> {
     let made = |state: &State| -> BTreeSet<(TaskId, u64)> {
         let all = state.volumes().records().values();
         all.map(|volume| (volume.id.task.clone(), volume.created_ms)).collect()
     };
-    prop_assert!(made(before).is_subset(&made(after)), "a volume is gone");
+    prop_assert!(made(before).is_subset(&made(after)), "a volume disappeared");
     Ok(())
 }
 
-/// A task is fenced by exactly its own undecided migration.
+/// A task is fenced by its own undecided migration, and by no other.
 fn fences_are_true(state: &State) -> Result<(), TestCaseError> {
     for migration in state.migrations().values().filter(|m| m.is_undecided()) {
         let task = state.task(&migration.task);
@@ -169,24 +170,23 @@ fn fences_are_true(state: &State) -> Result<(), TestCaseError> {
         });
         prop_assert!(fenced, "{} doesn't fence its task", migration.id);
         let target = state.node(&migration.target);
-        prop_assert!(target.is_some_and(|node| node.liveness == Liveness::Ready), "a lost target");
+        prop_assert!(target.is_some_and(|node| node.liveness == Liveness::Ready), "an undecided migration has a lost target");
     }
     for migration in state.migrations().values().filter(|m| !m.phase.is_final()) {
         let task = state.task(&migration.task);
-        prop_assert!(task.is_some(), "{} goes on without its task", migration.id);
+        prop_assert!(task.is_some(), "{} is unfinished but its task is gone", migration.id);
         let awaited = task.is_some_and(|task| task.epoch == migration.epoch.next());
-        prop_assert!(!state.is_cleaned(migration.id) || awaited, "{} waits for nobody", migration.id);
+        prop_assert!(!state.is_cleaned(migration.id) || awaited, "{} waits for a target that doesn't own the task", migration.id);
     }
     for task in state.tasks().values() {
         let open = task.migration.and_then(|id| state.migration(id));
         prop_assert!(task.migration.is_none() || open.is_some_and(|m| m.task == task.id));
-        prop_assert!(open.is_none_or(|m| m.phase < MigrationPhase::Resumed), "fenced by what is over");
+        prop_assert!(open.is_none_or(|m| m.phase < MigrationPhase::Resumed), "a task is fenced by a finished migration");
     }
     Ok(())
 }
 
-/// The members of a group are undecided, committed or aborted, all of them,
-/// after every entry.
+/// After every entry, the migrations of a group are all undecided, all committed or all aborted.
 fn groups_share_their_fate(state: &State) -> Result<(), TestCaseError> {
     let mut fates: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
     for migration in state.migrations().values() {
@@ -198,12 +198,12 @@ fn groups_share_their_fate(state: &State) -> Result<(), TestCaseError> {
         fates.entry(migration.group.ok_or(migration.id)).or_default().insert(fate);
     }
     for (name, fates) in fates {
-        prop_assert!(fates.len() == 1, "{:?} is torn: {:?}", name, fates);
+        prop_assert!(fates.len() == 1, "{:?} has mixed outcomes: {:?}", name, fates);
     }
     Ok(())
 }
 
-/// What is committed was restored before, in all of its group.
+/// A migration is committed only after every migration in its group has been restored.
 fn only_what_is_restored_is_committed(before: &State, after: &State) -> Result<(), TestCaseError> {
     let restored = |m: &Migration| m.history.iter().any(|time| time.phase == MigrationPhase::Restored);
     for new in after.migrations().values().filter(|m| !m.is_undecided()) {
@@ -219,7 +219,7 @@ fn only_what_is_restored_is_committed(before: &State, after: &State) -> Result<(
     Ok(())
 }
 
-/// No node works on more moves than it has places; a group is one move.
+/// No node exceeds its limit of concurrent migrations. A migration group counts as one.
 fn no_node_is_in_too_many_moves(state: &State) -> Result<(), TestCaseError> {
     let mut moves: BTreeMap<&NodeName, BTreeSet<String>> = BTreeMap::new();
     for m in state.migrations().values().filter(|m| m.is_under_way()) {
@@ -230,24 +230,24 @@ fn no_node_is_in_too_many_moves(state: &State) -> Result<(), TestCaseError> {
     }
     let most = Config::default().moves_per_node as usize;
     for (node, moves) in moves {
-        prop_assert!(moves.len() <= most, "{} takes part in {:?}", node, moves);
+        prop_assert!(moves.len() <= most, "{} exceeds its migration limit: {:?}", node, moves);
     }
     Ok(())
 }
 
-/// What waits for its turn is told to nobody; a member of a group may be
-/// frozen when all have converged, or by force.
+/// Queued migrations aren't sent to any node. A group member may be frozen only once all members have
+/// converged or been forced.
 fn nobody_freezes_alone(state: &State) -> Result<(), TestCaseError> {
     for name in state.nodes().keys() {
         for (id, part) in assignment(state, name).migrations {
             let Some(migration) = state.migration(id) else { continue };
-            prop_assert!(migration.phase > MigrationPhase::Requested, "{} was told too early", id);
+            prop_assert!(migration.phase > MigrationPhase::Requested, "{} was sent to a node while still queued", id);
             let Some(group) = migration.group else {
-                prop_assert!(part.freeze != Freeze::Wait, "{} waits for nobody", id);
+                prop_assert!(part.freeze != Freeze::Wait, "{} waits to freeze but has no group", id);
                 continue;
             };
             let ready = state.group(group).all(|m| m.phase >= MigrationPhase::Converged || m.forced);
-            prop_assert_eq!(part.freeze == Freeze::Now, ready, "{} is told {:?}", id, part.freeze);
+            prop_assert_eq!(part.freeze == Freeze::Now, ready, "{} has the wrong freeze trigger {:?}", id, part.freeze);
         }
     }
     Ok(())
@@ -263,34 +263,35 @@ fn at_most_one_node_is_told_to_run(state: &State) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// A checkpoint is taken of what its node may run, and of nothing that is about to change hands.
+/// A checkpoint is taken only of a task that its node may run and that isn't migrating.
 fn only_what_runs_is_being_kept(state: &State) -> Result<(), TestCaseError> {
     let mut seen = BTreeSet::new();
     for checkpoint in state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking) {
         let (name, id) = (&checkpoint.name, &checkpoint.subject.task);
-        prop_assert!(seen.insert(id), "two are taken of {}", id);
+        prop_assert!(seen.insert(id), "two checkpoints of {} are in progress", id);
         let runs = state.task(id).is_some_and(|task| {
             task.node.as_ref() == Some(&checkpoint.node)
                 && task.epoch == checkpoint.epoch
                 && task.desired == Desired::Run
                 && task.migration.is_none()
         });
-        prop_assert!(runs, "{} is taken of what doesn't run there", name);
+        prop_assert!(runs, "{} is in progress but its task doesn't run on that node", name);
         let ready = state.node(&checkpoint.node).is_some_and(|node| node.liveness == Liveness::Ready);
-        prop_assert!(ready, "{} is taken on a lost node", name);
+        prop_assert!(ready, "{} is in progress on a lost node", name);
         let told = assignment(state, &checkpoint.node).checkpoints.contains_key(name);
-        prop_assert!(told, "nobody is told to take {}", name);
+        prop_assert!(told, "no node is assigned to take {}", name);
     }
     for task in state.tasks().values() {
         let both = task.restore.is_some() && task.suspended.is_some();
-        prop_assert!(!both, "{} is to go on and to wait", task.id);
+        prop_assert!(!both, "{} is both being restored and suspended", task.id);
         let waits = task.suspended.is_none() || task.desired == Desired::Stop;
-        prop_assert!(waits, "{} is suspended and told to run", task.id);
+        prop_assert!(waits, "{} is suspended but set to run", task.id);
     }
     Ok(())
 }
 
-/// A task has the files of the image that it was started with, whatever the image's name leads to; nobody drops them.
+/// A task keeps the image that it was started with, even if the image's tag changes, and that image isn't
+/// deleted.
 fn files_stay_the_same(before: &State, after: &State) -> Result<(), TestCaseError> {
     let image = |state: &State, task: &Task| {
         state.template(&task.id.workload, task.revision).map(|template| template.container().image.clone())
@@ -299,20 +300,21 @@ fn files_stay_the_same(before: &State, after: &State) -> Result<(), TestCaseErro
         let same = |old: &&Task| (old.revision, old.created_ms) == (task.revision, task.created_ms);
         let Some(old) = before.task(id).filter(same) else { continue };
         let (then, now) = (image(before, old).unwrap_or_default(), image(after, task).unwrap_or_default());
-        // A workload that was applied to a cluster without nodes waits for an image of its name, and has no files yet.
+        // A workload applied to a cluster without nodes waits for its image, and isn't pinned yet.
         if !then.contains('@') {
             prop_assert!(before.image(&then).is_none(), "{} isn't pinned to {}", id, then);
             continue;
         }
-        prop_assert!(then == now, "{} had {}, and has {}", id, then, now);
-        // A node that was deleted may have been the only one that had it.
+        prop_assert!(then == now, "the image of {} changed from {} to {}", id, then, now);
+        // A deleted node may have been the image's only holder.
         let kept = after.image(&now).is_some() || before.image(&then).is_none();
         prop_assert!(kept || after.nodes().len() < before.nodes().len(), "the image of {} is gone", id);
     }
     Ok(())
 }
 
-/// What is wanted has all that it builds on, and no node that is there is told to drop the last file of it.
+/// Every checkpoint that isn't deleted has its whole base chain, and no node is told to drop a checkpoint's
+/// last file.
 fn what_is_needed_stays(before: &State, state: &State) -> Result<(), TestCaseError> {
     let mut needed: BTreeSet<&CheckpointName> = BTreeSet::new();
     for checkpoint in state.checkpoints().values().filter(|c| !c.deleted) {
@@ -332,8 +334,8 @@ fn what_is_needed_stays(before: &State, state: &State) -> Result<(), TestCaseErr
     }
     for checkpoint in state.checkpoints().values() {
         let (name, old) = (&checkpoint.name, before.checkpoint(&checkpoint.name));
-        prop_assert!(old.is_none_or(|old| old.phase <= checkpoint.phase), "{} went back", name);
-        prop_assert!(!checkpoint.deleted || needed.contains(&checkpoint.name), "nobody needs {}", name);
+        prop_assert!(old.is_none_or(|old| old.phase <= checkpoint.phase), "the phase of {} regressed", name);
+        prop_assert!(!checkpoint.deleted || needed.contains(&checkpoint.name), "{} is deleted and unused but still stored", name);
         if checkpoint.phase != CheckpointPhase::Ready || checkpoint.holders.is_empty() {
             continue;
         }

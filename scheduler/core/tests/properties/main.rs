@@ -1,4 +1,4 @@
-//! Random commands, and what must be true after each.
+//! Property tests: applies random commands and checks the invariants after each.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// What happens next, in numbers that always mean something.
+/// One random test step. Its numbers are mapped to nodes, workloads and other objects, so any value is valid.
 #[derive(Debug, Clone)]
 enum Input {
     Register {
@@ -118,13 +118,13 @@ enum Input {
     Unimport {
         pick: u8,
     },
-    /// A node does what it was told about checkpoints and images.
+    /// A node carries out its checkpoint and image assignments.
     Keep {
         node: u8,
     },
-    /// The cluster goes to the next level, if it can.
+    /// The cluster upgrades to the next cluster version, if it can.
     Raise,
-    /// The leader chooses who answers, or settles what it chose.
+    /// The leader chooses witness nodes, or finalizes its last choice.
     Council {
         settle: bool,
     },
@@ -233,7 +233,7 @@ fn about(number: u8, boot: u8) -> About {
     }
 }
 
-/// A workload keeps its kind: the fourth is a job, and the fifth a daemon.
+/// Returns a workload's fixed type: the fourth is a job, the fifth a daemon, and the others are services.
 fn kind(workload: u8) -> &'static str {
     ["service", "service", "service", "job", "daemon"][usize::from(workload)]
 }
@@ -286,14 +286,14 @@ fn said(
     }
 }
 
-/// Two replicas that apply the same log, and what was true before.
+/// Two Raft replicas that apply the same log, and the history needed to check invariants.
 struct World {
     state: State,
     other: State,
     now_ms: u64,
-    /// The highest epoch that any node was given.
+    /// For each task, the highest epoch assigned to any node.
     given: BTreeMap<TaskId, Epoch>,
-    /// The highest epoch that a migration offered to its target.
+    /// For each task, the highest epoch that a migration reserved for its target.
     offered: BTreeMap<TaskId, Epoch>,
 }
 
@@ -302,7 +302,7 @@ impl World {
         let state = State::new("10.88.0.0/24".parse().unwrap());
         let (given, offered) = (BTreeMap::new(), BTreeMap::new());
         let mut world = World { other: state.clone(), state, now_ms: 1_000_000, given, offered };
-        // Something to begin with: three nodes that run two tasks.
+        // Initial state: three nodes running two tasks.
         let nodes = (0..3).map(|node| Input::Register { node, boot: 0 });
         let spec = Input::Apply { workload: 0, replicas: 2, memory_mib: 200, never: false, wait: false };
         let obey = (0..3).map(|node| Input::Obey { node });
@@ -314,7 +314,7 @@ impl World {
         world
     }
 
-    /// Applies one entry on both replicas and checks everything.
+    /// Applies one entry on both replicas and checks all invariants.
     fn apply(&mut self, op: Op) -> Result<Result<Reply, Refusal>, TestCaseError> {
         self.now_ms += 1;
         let command = Command::new(self.now_ms, op);
@@ -322,9 +322,9 @@ impl World {
         let index = before.applied() + 1;
         let outcome = apply(&mut self.state, index, &command);
         if is_known(&before, &command.op) {
-            prop_assert!(outcome.changes.is_empty(), "what was known changed {:?}", outcome.changes);
+            prop_assert!(outcome.changes.is_empty(), "a redundant command changed {:?}", outcome.changes);
         }
-        // The second replica reads the entry and its state from bytes.
+        // The second replica applies the entry after an encode/decode round trip.
         let bytes = scheduler_core::codec::encode_command(&command).unwrap();
         let same = scheduler_core::codec::decode_command(&bytes).unwrap();
         let second = apply(&mut self.other, index, &same);
@@ -341,23 +341,22 @@ impl World {
         Ok(outcome.result)
     }
 
-    /// An epoch is given once, and never below one that was given before,
-    /// even to a task of the same name that was created later. What a
-    /// migration offered to its target is given by that commit or never.
+    /// Checks that each epoch is assigned once and that epochs only increase, even across tasks of the same
+    /// name. An epoch reserved by a migration is assigned only by that migration's commit.
     fn epochs_only_grow(&mut self, before: &State) -> Result<(), TestCaseError> {
         for task in self.state.tasks().values().filter(|task| task.node.is_some()) {
             let old = before.task(&task.id).filter(|old| old.node.is_some());
             let same_right = old.is_some_and(|old| old.epoch == task.epoch && old.node == task.node);
             let highest = self.given.entry(task.id.clone()).or_default();
             if same_right {
-                prop_assert_eq!(task.epoch, *highest, "{} went back", task.id);
+                prop_assert_eq!(task.epoch, *highest, "the epoch of {} regressed", task.id);
                 continue;
             }
-            prop_assert!(task.epoch > *highest, "{} was given epoch {} again", task.id, task.epoch);
+            prop_assert!(task.epoch > *highest, "{} was assigned epoch {} again", task.id, task.epoch);
             *highest = task.epoch;
             let committed = task.migration.is_some();
             let offered = self.offered.get(&task.id).copied().unwrap_or_default();
-            prop_assert!(committed || task.epoch > offered, "{} was given what was offered", task.id);
+            prop_assert!(committed || task.epoch > offered, "{} was assigned an epoch reserved by a migration", task.id);
         }
         for migration in self.state.migrations().values() {
             let offered = self.offered.entry(migration.task.clone()).or_default();
@@ -383,13 +382,13 @@ impl World {
         }
     }
 
-    /// A plan that is proposed at once is accepted in every step.
+    /// Plans and applies the steps immediately, checking that every step is accepted.
     fn plan(&mut self) -> Result<(), TestCaseError> {
         let plan = plan(&self.state, self.now_ms, &Config::default());
         prop_assert_eq!(&plan, &scheduler_core::plan(&self.other, self.now_ms, &Config::default()));
         for step in plan.steps {
             let refusal = self.apply(step.op.clone())?.err();
-            prop_assert_eq!(refusal, None, "the plan's own step {:?} is refused", step);
+            prop_assert_eq!(refusal, None, "planned step {:?} was rejected", step);
         }
         Ok(())
     }
@@ -412,7 +411,8 @@ impl World {
         self.apply(said(name, session, tasks, vec![], vec![])).map(drop)
     }
 
-    /// Has what it is to keep, has taken what it is to take, and has nothing else.
+    /// Reports that a node has taken or stored all its assigned checkpoints and images, and dropped all
+    /// others.
     fn keep(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
         let Some(session) = self.state.session(name) else { return Ok(()) };
         let assigned = assignment(&self.state, name).checkpoints;
@@ -518,26 +518,26 @@ impl World {
         })
     }
 
-    /// Any checkpoint.
+    /// Picks an existing checkpoint.
     fn checkpoint(&self, pick: u8) -> Option<CheckpointName> {
         let names: Vec<_> = self.state.checkpoints().keys().collect();
         names.get(usize::from(pick) % names.len().max(1)).map(|name| (*name).clone())
     }
 
-    /// Any migration, rather a late one.
+    /// Picks one of the three newest migrations.
     fn pick(&self, pick: u8) -> Option<MigrationId> {
         let ids: Vec<MigrationId> = self.state.migrations().keys().rev().take(3).copied().collect();
         ids.get(usize::from(pick) % ids.len().max(1)).copied()
     }
 
-    /// What the API proposes.
+    /// Returns the command that the API proposes for `clusterctl rebalance`.
     fn rebalance(&self, moves_max: u32) -> Op {
         let trigger = Trigger::User(moves_max);
         let chosen = balance(&self.state, &Default::default(), self.now_ms, trigger).migrations;
         Op::Rebalance { trigger, chosen }
     }
 
-    /// A migration goes as it should, from its turn to its end.
+    /// Drives a migration through all its phases to completion.
     fn complete(&mut self, id: MigrationId) -> Result<(), TestCaseError> {
         let migration = self.state.migration(id).unwrap().clone();
         let nodes = [&migration.source, &migration.target];
@@ -557,7 +557,7 @@ impl World {
         Ok(())
     }
 
-    /// Any node says anything of any task, true or not.
+    /// Builds a report from any node about any task, which may be false.
     fn tell(&self, name: &NodeName, pick: u8, phase: TaskPhase, old: bool) -> Option<Op> {
         let tasks: Vec<_> = self.state.tasks().values().collect();
         let task = tasks.get(usize::from(pick) % tasks.len().max(1))?;
@@ -594,10 +594,10 @@ proptest! {
         for (step, input) in inputs.iter().enumerate() {
             world.run(input)?;
             if step % 16 == 0 {
-                // A replica that restarts from a snapshot goes on as the same.
+                // A replica that restarts from a snapshot has an identical state.
                 let bytes = encode_state(&world.other).unwrap();
                 let restored = decode_state(&bytes).unwrap();
-                prop_assert_eq!(&restored, &world.other, "a snapshot loses something");
+                prop_assert_eq!(&restored, &world.other, "the snapshot round trip changed the state");
                 world.other = restored;
             }
         }
@@ -614,7 +614,7 @@ proptest! {
             let idle = plan(&world.state, world.now_ms, &Config::default()).is_empty();
             idle || world.plan().is_err()
         });
-        prop_assert!(quiet, "the planner goes in circles");
+        prop_assert!(quiet, "the planner doesn't converge");
     }
     #[test]
     fn balancing_comes_to_an_end(inputs in proptest::collection::vec(input(), 1..60)) {
@@ -628,17 +628,17 @@ proptest! {
             let moves = chosen.len();
             let reply = world.apply(op)?;
             let Ok(Reply::Migrations { ids }) = reply else { panic!("{reply:?}") };
-            prop_assert_eq!(ids.len(), moves, "the plan's own move is refused");
+            prop_assert_eq!(ids.len(), moves, "a planned migration was rejected");
             if ids.is_empty() {
                 return Ok(());
             }
             ids.into_iter().try_for_each(|id| world.complete(id))?;
         }
-        prop_assert!(false, "the same tasks move again and again");
+        prop_assert!(false, "the balancer doesn't converge");
     }
 }
 
-/// What becomes of a move whose time is up.
+/// Picks a migration's timeout policy from the test inputs.
 fn on_timeout(force: bool, slot: u32) -> OnTimeout {
     match (force, slot % 2) {
         (true, 0) => OnTimeout::Force,

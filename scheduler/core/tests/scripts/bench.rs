@@ -1,4 +1,4 @@
-//! A cluster that scripts talk to.
+//! The test cluster that executes golden script commands.
 
 mod balancing;
 
@@ -27,12 +27,12 @@ pub(crate) struct Bench {
     now_ms: u64,
     nodes: u8,
     config: Config,
-    /// The user who gives the next command.
+    /// The user to whom the next command is attributed.
     user: Option<String>,
     measured: balancing::Measured,
 }
 
-/// The words of a command: plain ones, and `key=value`.
+/// A parsed script command: positional arguments and `key=value` options.
 pub(crate) struct Words<'a> {
     plain: Vec<&'a str>,
     keyed: Vec<(&'a str, &'a str)>,
@@ -45,7 +45,7 @@ impl<'a> Words<'a> {
     }
 
     pub(crate) fn at(&self, index: usize) -> &'a str {
-        self.plain.get(index).unwrap_or_else(|| panic!("a word is missing: {:?}", self.plain))
+        self.plain.get(index).unwrap_or_else(|| panic!("missing argument in {:?}", self.plain))
     }
 
     fn rest(&self, from: usize) -> String {
@@ -65,7 +65,7 @@ impl<'a> Words<'a> {
 impl Bench {
     pub(crate) fn new() -> Bench {
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
-        // Scripts contain log indexes and times, which count from here.
+        // The log indexes and timestamps in the scripts count from here.
         apply_nothing(&mut state, 3);
         Bench {
             state,
@@ -77,35 +77,36 @@ impl Bench {
         }
     }
 
-    /// Runs one command and returns what it prints.
+    /// Runs one script command and returns its output lines.
     ///
     /// ```text
     /// node NAME [memory=1Gi cpu=4 labels=k:v,.. criu=4.2.1 boot=1 engines=wp,sd features=avx,..]
     /// apply|restart|delete NAME, scale NAME N    [replicas= memory= image= mode= loss= volume=PATH size= copies= select=k:v etag= id=
     /// publish=PORT allow=NAME,NAME]
-    /// unvolume VOLUME, attach VOLUME TO  gives one up; gives it another name [delete NAME volumes=yes]
+    /// unvolume VOLUME, attach VOLUME TO  deletes a volume; renames it [delete NAME volumes=yes]
     ///                                    [at-once= min-ready= failing=rollback|pause]
     /// secret NAME KEY:NUMBER,.. [mode=Merge|Create], unsecret NAME, pins, fetches NODE NAME/KEY [apply NAME file=NAME/KEY live=NAME/KEY]
-    /// manifest NAME JSON                 applies a spec that is written as in the log
+    /// manifest NAME JSON                 applies a spec given in the Raft log's JSON format
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=]
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
     /// rebalance, balancer, taint, use, measure, round, finish, why: see `Bench::balancing`
-    /// label NODE [set=k:v remove=KEY], enter TASK, hush NODE; any command of a user takes by=USER
-    /// reserve MIGRATION [link=]          as a leader would that thinks it is its turn
-    /// report NODE TASK PHASE [WHY]       at the task's present epoch, or epoch=N; ready=no: it can't serve
+    /// label NODE [set=k:v remove=KEY], enter TASK, hush NODE; any user command accepts by=USER
+    /// reserve MIGRATION [link=]          admits a queued migration, as the leader would
+    /// report NODE TASK PHASE [WHY]       at the task's current epoch, or epoch=N; ready=no: not ready
     /// milestone NODE MIGRATION source|target WHAT [WHY]
     /// import|has|lacks NODE IMAGE DIGEST
     /// checkpoint TASK [NAME]             [base= running=no]
     /// uncheckpoint|restore NAME          [as=WORKLOAD]
-    /// taken|held NODE NAME DIGEST, dropped NODE NAME, failed NODE NAME WHY, keeps NODE (nothing at all)
-    /// copied NODE VOLUME                 its second copy of a volume is a newer state now [idle=GENERATION]
-    /// replicate NODE, stall NODE WHY     it stores a snapshot of all that is sent to it; it fails to send any
+    /// taken|held NODE NAME DIGEST, dropped NODE NAME, failed NODE NAME WHY, keeps NODE (reports no
+    /// checkpoints)
+    /// copied NODE VOLUME                 the node has updated its replica of the volume [idle=GENERATION]
+    /// replicate NODE, stall NODE WHY     the node stores all incoming snapshots; fails to send any
     /// failover TASK, relocate VOLUME NODE, disk NODE full|free       [apply NAME volume=PATH,PATH max-lag=SECONDS reserve=]
-    /// bring NODE NAME DIGEST LIKE        an import of a file of what LIKE is of [criu=]
-    /// run NODE...                        each says that it did what it was told
-    /// plan, step, settle                 look; do it once; do it until nothing is left
-    /// tasks, migrations, checkpoints, volumes, revisions NAME, assigned NODE, events OBJECT   print
+    /// bring NODE NAME DIGEST LIKE        imports a checkpoint with the same subject as LIKE [criu=]
+    /// run NODE...                        each node reports that it carried out its assignment
+    /// plan, step, settle                 prints the plan; applies one plan; applies plans until done
+    /// tasks, migrations, checkpoints, volumes, revisions NAME, assigned NODE, events OBJECT   print state
     /// wait SECONDS, moves-per-link N, silent NODE...
     /// ```
     pub(crate) fn run(&mut self, command: &str) -> Vec<String> {
@@ -291,7 +292,7 @@ impl Bench {
         }
     }
 
-    /// Chooses as the API does.
+    /// Builds a migration command, choosing the target nodes as the API does.
     fn migrate(&self, words: &Words<'_>) -> Op {
         let tasks = words.at(1).split(',').map(|task| task.parse().unwrap()).collect();
         let (target, overrides) = (words.plain.get(2).map(|node| name(node)), overrides(words));
@@ -309,7 +310,7 @@ impl Bench {
         refusal.into_iter().chain(moving).chain(plan.blocked.iter().map(show::stays)).collect()
     }
 
-    /// What was said of an object, without when.
+    /// Prints an object's events, without timestamps.
     fn events(&self, object: &str) -> Vec<String> {
         let events = self.state.events().iter().filter(|event| event.object == object);
         events.map(show::event).collect()
@@ -360,7 +361,7 @@ impl Bench {
             }),
             "taken" | "held" | "dropped" | "failed" => checkpoints.push(self.news(words)),
             "keeps" | "copied" | "replicate" | "stall" | "disk" => {}
-            other => panic!("no such command: {other}"),
+            other => panic!("unknown command: {other}"),
         }
         let all_checkpoints = words.at(0) == "keeps";
         let discarded_volumes = vec![];
@@ -421,8 +422,7 @@ impl Bench {
         }
     }
 
-    /// A node says that it runs what it is to run, and that nothing is left
-    /// of what it is to stop.
+    /// Reports that a node has carried out its assignment: all tasks are running or stopped as desired.
     fn obey(&mut self, node: &NodeName) -> Vec<String> {
         let assigned = assignment(&self.state, node);
         let done = |desired| match desired {
@@ -480,7 +480,7 @@ impl Bench {
                 step => printed.extend(step),
             }
         }
-        panic!("the planner goes in circles: {printed:?}")
+        panic!("the planner doesn't converge: {printed:?}")
     }
 }
 
@@ -497,7 +497,7 @@ fn about(number: u8, words: &Words<'_>) -> About {
     let engines = listed("engines").map(|word| match word {
         "wp" => Engine::WriteProtect,
         "sd" => Engine::SoftDirty,
-        other => panic!("no such engine: {other}"),
+        other => panic!("unknown engine: {other}"),
     });
     let cpu_features = CpuFeatures { flags: listed("features").map(Into::into).collect(), xsave_bytes: 0 };
     let engines = engines.collect();
@@ -524,7 +524,7 @@ fn manifest(words: &Words<'_>) -> Op {
     Op::ApplyWorkload { name: words.at(1).parse().unwrap(), labels: Labels::new(), spec, etag: None }
 }
 
-/// The first volume is called `data`, the others like their paths.
+/// Builds the volume specs. The first volume is named `data`; the others are named after their mount paths.
 fn volumes(words: &Words<'_>) -> Vec<serde_json::Value> {
     let copies: u32 = words.key("copies").unwrap_or("1").parse().unwrap();
     let max_lag = words.key("max-lag").map(|seconds| format!("{seconds}s"));
@@ -603,7 +603,7 @@ fn milestone(words: &Words<'_>) -> MigrationReport {
         "filled" => Milestone::Filled,
         "cleaned" => Milestone::Cleaned,
         "failed" => Milestone::Failed { failure: words.rest(5) },
-        other => panic!("no such milestone: {other}"),
+        other => panic!("unknown milestone: {other}"),
     };
     MigrationReport { migration: words.at(2).parse().unwrap(), side, milestone, figures: Figures::default() }
 }

@@ -1,8 +1,8 @@
-//! Golden scripts: what is asked, and what the scheduler decides.
+//! Golden script tests: commands, and the scheduler's expected decisions.
 //!
-//! A line that begins with `> ` is a command, see [`bench::Bench::run`]; the
-//! lines below it, up to an empty one, are what it must print. `UPDATE_SCRIPTS=1` writes what they print now: read the
-//! difference as carefully as code.
+//! A line that starts with `> ` is a command; see [`bench::Bench::run`]. The lines below it, up to an empty
+//! line, are its expected output. `UPDATE_SCRIPTS=1` rewrites the scripts with the actual output: review the
+//! diff as carefully as code.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -13,8 +13,8 @@ mod show;
 use bench::Bench;
 use dray_model::checkpoint::CHAIN_MAX;
 
-/// Runs a script and compares all of what it prints.
-#[expect(clippy::disallowed_methods, reason = "writes files only when a person asks for it")]
+/// Runs a script and compares its output with the expected output.
+#[expect(clippy::disallowed_methods, reason = "writes files only when UPDATE_SCRIPTS is set")]
 fn check(name: &str, script: &str) {
     let mut bench = Bench::new();
     let mut actual = String::new();
@@ -27,7 +27,7 @@ fn check(name: &str, script: &str) {
                 }
             }
             None if line.is_empty() || line.starts_with('#') => actual += &format!("{line}\n"),
-            // Expected output: the comparison below is about it.
+            // Expected output, which the comparison below checks.
             None => {}
         }
     }
@@ -35,7 +35,7 @@ fn check(name: &str, script: &str) {
         let file = format!("{}/tests/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));
         return std::fs::write(file, actual).unwrap();
     }
-    assert!(actual == script, "the script is now:\n{actual}");
+    assert!(actual == script, "script output differs; actual output:\n{actual}");
 }
 
 macro_rules! scripts {
@@ -107,7 +107,7 @@ scripts!(
     interrupting
 );
 
-/// A cluster of one node on which a workload runs, with a policy for its checkpoints.
+/// Creates a one-node cluster running a workload that has a checkpoint policy.
 fn under_policy(workload: &str) -> Bench {
     let mut bench = Bench::new();
     for command in
@@ -118,10 +118,10 @@ fn under_policy(workload: &str) -> Bench {
     bench
 }
 
-/// The checkpoint that is being taken.
+/// Returns the name of the checkpoint in progress.
 fn taking(bench: &mut Bench) -> String {
     let all = bench.run("checkpoints");
-    let line = all.iter().find(|line| line.contains(" Taking ")).expect("one is being taken");
+    let line = all.iter().find(|line| line.contains(" Taking ")).expect("a checkpoint should be in progress");
     line.split(' ').next().unwrap().to_owned()
 }
 
@@ -131,14 +131,14 @@ fn no_chain_is_longer_than_can_be_restored() {
     let mut last = String::new();
     for nth in 0..CHAIN_MAX {
         let base = if nth == 0 { String::new() } else { format!(" on top of {last}") };
-        assert_eq!(bench.run("step"), [format!("checkpoint redis-0{base} (its workload's policy)")]);
+        assert_eq!(bench.run("step"), [format!("checkpoint redis-0{base} (due by the workload's checkpoint policy)")]);
         last = taking(&mut bench);
         bench.run(&format!("taken node-1 {last} sha256:{nth}"));
         bench.run("wait 60");
     }
     let refused = bench.run(&format!("checkpoint redis-0 mine base={last}"));
     assert!(refused[0].contains("builds on as many others as one may"), "{refused:?}");
-    assert_eq!(bench.run("plan"), ["checkpoint redis-0 (its workload's policy)"]);
+    assert_eq!(bench.run("plan"), ["checkpoint redis-0 (due by the workload's checkpoint policy)"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What scripts say about secrets. A value is a number here, which is also its fingerprint.
+//! Script commands for secrets. In scripts, a secret value is a number that doubles as its fingerprint.
 
 use crate::bench::Words;
 use dray_model::secret::{File, Kind, OnChange, Sealed, Source};
@@ -44,7 +44,8 @@ pub(crate) fn files(words: &Words<'_>) -> Vec<File> {
     [("file", OnChange::Restart), ("live", OnChange::Update)].into_iter().filter_map(file).collect()
 }
 
-/// The values that a node would get for each workload's present revision, and how many earlier versions are kept.
+/// Prints the secret values that a node would receive for each workload's current revision, and how many
+/// previous versions are kept.
 pub(crate) fn pins(state: &State) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, workload) in state.workloads() {

@@ -1,4 +1,4 @@
-//! How scripts print what they are about.
+//! Formats commands, replies and objects as golden script output.
 
 use dray_model::assignment::{
     Assignment, CheckpointAssignment, Duty, ImageAssignment, MigrationAssignment, TaskAssignment, VolumeDuty,
@@ -65,19 +65,19 @@ pub(crate) fn op(op: &Op) -> String {
         Op::FailCheckpoint { name, failure } => format!("fail checkpoint {name}: {failure}"),
         Op::ReleaseFiles => "release files".into(),
         Op::SettleUpdate { workload, revision } => format!("settle {workload} at revision {revision}"),
-        Op::FailUpdate { workload, revision, .. } => format!("give up revision {revision} of {workload}"),
-        Op::BeginRun { workload, .. } => format!("begin a run of {workload}"),
-        Op::SkipRun { workload, .. } => format!("leave a run of {workload} out"),
+        Op::FailUpdate { workload, revision, .. } => format!("fail revision {revision} of {workload}"),
+        Op::BeginRun { workload, .. } => format!("start a run of {workload}"),
+        Op::SkipRun { workload, .. } => format!("skip a run of {workload}"),
         Op::EndRun { workload, revision, failure } => {
             let how = failure.as_ref().map_or("has succeeded".into(), |f| format!("has failed: {}", f.task));
             format!("run {revision} of {workload} {how}")
         }
         Op::DeleteWorkload { name, .. } => format!("delete workload {name}"),
-        Op::CopyVolume { id, node } => format!("copy {id} to {node}"),
-        Op::EndCopy { id } => format!("end the copy of {id}"),
+        Op::CopyVolume { id, node } => format!("replicate {id} to {node}"),
+        Op::EndCopy { id } => format!("stop replicating {id}"),
         Op::NoteReplicationError { id, .. } => format!("warn about the replica of {id}"),
         Op::PromoteReplica { id } => format!("promote the replica of {id}"),
-        Op::TakeOver { task } => format!("{task} takes its copies over"),
+        Op::TakeOver { task } => format!("fail over {task}"),
         Op::SettleDrain { node, blocked } => {
             format!("settle the drain of {node} with {} left", blocked.len())
         }
@@ -92,11 +92,11 @@ pub(crate) fn op(op: &Op) -> String {
         }
         Op::Autoscale { name, reason, .. } => format!("autoscale {name} {reason}"),
         Op::RecordEvent { object, reason, message } => format!("{reason} {object} {message}"),
-        _ => panic!("not a planner's command: {op:?}"),
+        _ => panic!("not a planner command: {op:?}"),
     }
 }
 
-/// What is remembered of a workload's revisions, and its update.
+/// Formats a workload's revision history, job runs and rolling update.
 pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
     let revision = |(number, known): (&u64, &Revision)| {
         let failure =
@@ -105,14 +105,14 @@ pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
     };
     let rollout = workload.rollout.map(|rollout| {
         let back =
-            rollout.from.map_or("nothing to go back to".into(), |from| format!("from revision {from}"));
+            rollout.from.map_or("no rollback revision".into(), |from| format!("from revision {from}"));
         format!("to revision {}, {back}{}", workload.revision, if rollout.paused { ", paused" } else { "" })
     });
     let run = |(number, run): (&u64, &Run)| {
         let how = match (&run.failure, run.ended_ms) {
             (Some(failure), _) => format!("failed: {}: {}", failure.task, failure.why),
             (None, Some(_)) => "succeeded".into(),
-            (None, None) => "goes on".into(),
+            (None, None) => "active".into(),
         };
         format!("run {number} {how}")
     };
@@ -204,7 +204,7 @@ fn duty(c: &CheckpointAssignment) -> String {
     }
 }
 
-/// The volumes of an assigned task.
+/// Formats the volumes of an assigned task.
 fn mounts(task: &TaskAssignment) -> String {
     task.volumes.iter().map(|volume| format!(" with {}", volume.dir)).collect()
 }

@@ -1,4 +1,5 @@
-//! Tries a registry request on one node after the other, as long as the failure is the node's and not the registry's.
+//! Retries a registry request on the next node as long as the failure is caused by the node and not by the
+//! registry.
 
 use crate::api::images::{ImageAgent, unable};
 use dray_model::ids::NodeName;
@@ -13,7 +14,7 @@ use tonic::{Response, Status, Streaming};
 
 pub(super) type Client = NodeImagesClient<Channel>;
 
-/// The answer of the first node that reaches the registry.
+/// Returns the response from the first node that reaches the registry.
 pub(super) async fn first_answer<T, F>(
     agents: Vec<ImageAgent>,
     call: impl Fn(Client) -> F,
@@ -32,7 +33,8 @@ where
     }
 }
 
-/// The progress of a pull or a push, each message with its node. A change to another node is told as a note.
+/// Streams the progress of a pull or push, each message paired with its node. A failover to another node is
+/// reported as a note.
 pub(super) fn progress<F>(
     agents: Vec<ImageAgent>,
     call: impl Fn(&NodeName, Client) -> F,
@@ -47,7 +49,7 @@ where
 }
 
 struct Attempts<C> {
-    /// The first one is being tried.
+    /// The remaining nodes. The first is the current attempt.
     left: VecDeque<ImageAgent>,
     open: Option<Streaming<ImageNews>>,
     call: C,
@@ -69,7 +71,7 @@ where
         let Some((next, _)) = self.left.front().filter(|_| is_fault_of_node(&status)) else {
             return Err(error);
         };
-        // The advice after the semicolon is for the case that no node is left.
+        // Drop the advice after the semicolon: it only applies when no node is left.
         let cause = error.message().split(';').next().unwrap_or_default();
         Ok(Some((node, ImageNews { news: Some(News::Note(format!("{cause}; trying {next}"))) })))
     }
@@ -85,11 +87,11 @@ where
     }
 }
 
-/// Whether the node can't reach the registry, or this scheduler can't reach the node.
+/// Returns whether the node can't reach the registry, or this scheduler can't reach the node.
 fn is_fault_of_node(status: &Status) -> bool {
     details(status).reason == REGISTRY_UNREACHABLE || root_cause(status).is_some()
 }
 
 fn no_node() -> Status {
-    Status::internal("no node was chosen to ask the registry")
+    Status::internal("no node was selected to contact the registry")
 }

@@ -1,11 +1,12 @@
-//! A registry's settings as the entries of its `Registry` object, and what follows from them for an image. No I/O.
+//! Converts registry settings to and from the entries of a `Registry` object, validates them, and resolves
+//! mirrors. No I/O.
 
 use dray_model::image::{DEFAULT_REGISTRY, is_host, registry_name};
 use dray_model::secret::Entries;
 use dray_proto::convert::Invalid;
 use dray_proto::v1::{Registry, Repository};
 
-/// The entries that hold settings. An empty setting has none.
+/// Encodes registry settings as key-value entries, omitting empty settings.
 pub(super) fn entries(registry: &Registry) -> Entries {
     let mirrors = registry.mirrors.join(" ");
     let all = [
@@ -23,7 +24,7 @@ pub(super) fn entries(registry: &Registry) -> Entries {
         .collect()
 }
 
-/// The settings that entries hold.
+/// Decodes registry settings from key-value entries.
 pub(super) fn of_entries(host: &str, entries: &Entries) -> Registry {
     let text =
         |key| entries.get(key).map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default();
@@ -39,21 +40,22 @@ pub(super) fn of_entries(host: &str, entries: &Entries) -> Registry {
     }
 }
 
-/// Settings in which everything that is empty is taken from `other`.
+/// Returns `own` with every empty setting filled in from `other`.
 pub(super) fn filled(own: &Registry, other: &Registry) -> Registry {
     of_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
 }
 
-/// Those settings of `default` that count for every registry. A password must never go to another host than its own.
+/// Returns the settings of `default` that apply to every registry. Excludes credentials, which must never be
+/// sent to another host.
 pub(super) fn general(default: Registry) -> Registry {
     let Registry { host, authorities_pem, proxy, keys_pem, .. } = default;
     Registry { host, authorities_pem, proxy, keys_pem, ..Registry::default() }
 }
 
-/// Refuses settings that make no sense. The node checks certificates and keys.
+/// Validates registry settings. Certificates and keys are validated by the node.
 pub(super) fn check(registry: &Registry) -> Result<(), Invalid> {
     if registry.host == DEFAULT_REGISTRY {
-        let why = "`default` takes only a proxy, authorities and keys: name a registry for the rest";
+        let why = "`default` supports only a proxy, CA certificates and keys; specify a registry for other settings";
         return if general(registry.clone()) == *registry {
             Ok(())
         } else {
@@ -63,19 +65,19 @@ pub(super) fn check(registry: &Registry) -> Result<(), Invalid> {
     if !is_host(&registry.host) {
         return Err(Invalid::field(
             "host",
-            "write it as in an image's name: registry.example.com, or HOST:PORT",
+            "must be a registry host as in an image name: registry.example.com or HOST:PORT",
         ));
     }
     if !registry.mirrors.iter().all(|mirror| is_host(&mirrored(mirror, "").0)) {
-        return Err(Invalid::field("mirror", "write HOST, HOST:PORT or HOST/PREFIX, without https://"));
+        return Err(Invalid::field("mirror", "must be HOST, HOST:PORT or HOST/PREFIX, without https://"));
     }
     if registry.username.is_empty() != registry.password.is_empty() {
-        return Err(Invalid::field("password", "a login needs a user's name and a password"));
+        return Err(Invalid::field("password", "login requires both a username and a password"));
     }
     Ok(())
 }
 
-/// The host of a mirror, and the name that a repository has there.
+/// Returns a mirror's host and the name of repository `name` on that mirror.
 pub(super) fn mirrored(mirror: &str, name: &str) -> (String, String) {
     match mirror.trim_end_matches('/').split_once('/') {
         Some((host, prefix)) => (registry_name(host), format!("{prefix}/{name}")),
@@ -83,13 +85,13 @@ pub(super) fn mirrored(mirror: &str, name: &str) -> (String, String) {
     }
 }
 
-/// The mirrors of a repository's registry.
+/// Returns the host and repository name for each mirror of a repository's registry.
 pub(super) fn mirrors(repository: &Repository) -> Vec<(String, String)> {
     let mirrors = repository.registry.iter().flat_map(|registry| &registry.mirrors);
     mirrors.map(|mirror| mirrored(mirror, &repository.name)).collect()
 }
 
-/// Settings as users see them: without the password, and without the login in the proxy's URL.
+/// Removes the password and masks the credentials in the proxy URL, for display to users.
 pub(super) fn shown(registry: Registry) -> Registry {
     let proxy =
         registry.proxy.rsplit_once('@').map_or(registry.proxy.clone(), |(_, host)| format!("***@{host}"));

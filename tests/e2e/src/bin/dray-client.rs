@@ -1,4 +1,4 @@
-//! Counts on a Redis server over one connection, and says what it saw as JSON.
+//! Test client that increments a Redis counter over one connection and prints its statistics as JSON.
 
 use anyhow::{Result, ensure};
 use clap::Parser;
@@ -7,15 +7,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Increments a counter over one TCP connection, checks each reply, and prints what it saw
+/// Increment a counter over one TCP connection, check each reply, and print statistics
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Where Redis listens
+    /// Address of the Redis server
     address: SocketAddr,
-    /// How long
+    /// How long to run, in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// The counter's key
+    /// Redis key of the counter
     #[arg(long, default_value = "counter")]
     key: String,
     /// Connect from this network namespace (a file such as /run/netns/NAME)

@@ -1,4 +1,5 @@
-//! Talks over many connections at once, and notices whatever goes wrong with one of them.
+//! Echo server and client for network tests. The client uses many connections at once and reports errors on
+//! any of them.
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
@@ -7,7 +8,7 @@ use dray_e2e::talk::{How, call, serve};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Sends back what it gets, or checks that it gets back what it sends
+/// Echo server and client for testing and measuring the network
 #[derive(Debug, Parser)]
 struct Arguments {
     #[command(subcommand)]
@@ -16,43 +17,43 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Send everything back that comes to a port, over TCP and UDP
+    /// Run a TCP and UDP echo server
     Serve {
-        /// The port
+        /// Port to listen on
         port: u16,
     },
-    /// Open connections, send numbers over each again and again, and print what became of them as JSON
+    /// Open connections, repeatedly send numbers over each, verify the echoes, and print the results as JSON
     Call {
-        /// Where to connect: NAME:PORT or ADDRESS:PORT
+        /// Server to connect to: NAME:PORT or ADDRESS:PORT
         to: String,
-        /// How many
+        /// Number of concurrent connections
         #[arg(long, default_value_t = 1)]
         connections: usize,
-        /// How long
+        /// How long to run, in seconds
         #[arg(long, default_value_t = 10)]
         seconds: u64,
-        /// Datagrams instead of connections
+        /// Use UDP instead of TCP
         #[arg(long, conflicts_with = "anew")]
         udp: bool,
-        /// Another connection for each number, one after the other
+        /// Open a new connection for each number, sequentially
         #[arg(long)]
         anew: bool,
     },
-    /// Print how fast connections are made, and how much goes over one
+    /// Measure the connection rate and the throughput of one connection
     Speed {
-        /// Where to connect: NAME:PORT or ADDRESS:PORT
+        /// Server to connect to: NAME:PORT or ADDRESS:PORT
         to: String,
-        /// How long to measure
+        /// How long to measure, in seconds
         #[arg(long, default_value_t = 10)]
         seconds: u64,
     },
-    /// Ask a resolver for a name, and print how long that takes
+    /// Query a DNS server for a name, and print the latency
     Ask {
-        /// Where it listens
+        /// Address of the DNS server
         server: SocketAddr,
-        /// The name
+        /// Name to resolve
         name: String,
-        /// How long to ask again
+        /// How long to repeat the query, in seconds
         #[arg(long, default_value_t = 0)]
         seconds: u64,
     },
@@ -68,7 +69,7 @@ fn main() -> Result<()> {
                 (false, false) => How::Connections(connections),
             };
             let said = call(&to, how, Duration::from_secs(seconds))?;
-            println!("{}", serde_json::to_string(&said).context("write what became of them")?);
+            println!("{}", serde_json::to_string(&said).context("failed to serialize the results")?);
             ensure!(said.errors.is_empty(), "{}", said.errors.join("; "));
             Ok(())
         }

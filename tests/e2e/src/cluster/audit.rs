@@ -1,5 +1,5 @@
-//! What really runs on the nodes, past everything the cluster says of itself:
-//! processes by their cgroups, directories, mounts, links.
+//! Audits the actual state of the nodes (processes by cgroup, directories, mounts, network links),
+//! independently of what the cluster reports.
 
 use crate::cluster::Cluster;
 use crate::process::{self, Process};
@@ -13,27 +13,27 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Clean-up after a failure may take the cluster so long.
+/// Maximum time the cluster may take to clean up after a failure.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// What a node makes last of its network (`container-network`).
+/// The last link that a node creates during network setup (see `container-network`).
 const LAST_LINK: &str = " dray-vx: ";
 
-/// The link that a node gets when a test turns encryption on, after its links were counted.
+/// The WireGuard link, which appears when a test enables encryption after the baseline was taken.
 const ENCRYPTING_LINK: &str = " dray-wg: ";
 
-/// How the names of instances' links begin (`container-network`).
+/// Name prefix of an instance's veth link (see `container-network`).
 const INSTANCE_LINK: &str = ": dv";
 
-/// What each node has without any task.
+/// The number of network links on each node when it runs no tasks.
 #[derive(Debug, Default)]
 pub struct Baseline {
     links: BTreeMap<String, usize>,
 }
 
 impl Baseline {
-    /// Counts the links that aren't of instances, once each node has all of its own: a node is ready when a scheduler knows
-    /// it, and only then makes its network.
+    /// Counts each node's non-instance links. Waits for network setup first, because a node is ready as soon
+    /// as a scheduler knows it and creates its network only afterwards.
     pub(crate) fn of(cluster: &Cluster) -> Result<Baseline> {
         let of_node = |node: String| {
             let own = crate::wait::until(&format!("the network of {node}"), LIMIT, || {
@@ -47,12 +47,11 @@ impl Baseline {
     }
 }
 
-/// Where a node has its things.
+/// A node's data directory and parent cgroup.
 #[derive(Debug)]
 struct Home {
-    /// The node's durable state.
     data_dir: PathBuf,
-    /// Where its containers' cgroups are.
+    /// Parent cgroup of the node's containers.
     cgroup: String,
 }
 
@@ -62,7 +61,7 @@ impl Home {
         Ok(Home { data_dir: layout.data_dir(member), cgroup: format!("{}/{member}", layout.cgroup()) })
     }
 
-    /// The instance that a cgroup of this node belongs to.
+    /// Returns the instance that owns `cgroup`, if the cgroup belongs to this node.
     fn instance_of(&self, cgroup: &Path) -> Option<String> {
         let (_, below) = cgroup.to_str()?.split_once(&format!("/{}/", self.cgroup))?;
         below.split('/').next().filter(|name| name.contains('@')).map(str::to_owned)
@@ -70,10 +69,7 @@ impl Home {
 }
 
 impl Cluster {
-    /// Where each node sends packets: the tables of its bridge, of its tunnel, and of its neighbours.
-    ///
-    /// # Errors
-    /// When a node has no network.
+    /// Dumps each node's forwarding state: the bridge and VXLAN FDBs, and the neighbor table.
     pub fn forwarding(&self) -> Result<String> {
         let commands: [&[&str]; 2] = [&["bridge", "-statistics", "fdb"], &["ip", "neighbour"]];
         let mut said = String::new();
@@ -86,11 +82,11 @@ impl Cluster {
         Ok(said)
     }
 
-    /// Every task runs exactly once, where and at the epoch the cluster says, and no node has anything of a task
-    /// that isn't there. Waits for clean-up that is under way.
+    /// Checks that every task runs exactly once, on the node and at the epoch that the cluster reports, and
+    /// that no node has leftovers of other tasks. Waits for cleanup in progress.
     ///
     /// # Errors
-    /// The first thing that is not so, after half a minute.
+    /// Returns the first violation that still exists after 30 s.
     pub fn audit(&self) -> Result<()> {
         crate::wait::settled("each task to run exactly once", LIMIT, || {
             let expected = self.expected()?;
@@ -103,10 +99,7 @@ impl Cluster {
         })
     }
 
-    /// The processes of a task's container, by node and instance.
-    ///
-    /// # Errors
-    /// When the node's name makes no sense.
+    /// Returns the PIDs in a task's container, keyed by node and instance.
     pub fn processes_of(&self, task: &str) -> Result<BTreeMap<(String, String), Vec<i32>>> {
         let mut found = BTreeMap::new();
         for node in self.node_names() {
@@ -119,22 +112,17 @@ impl Cluster {
         Ok(found)
     }
 
-    /// Waits until a task has no process on a node any more.
-    ///
-    /// # Errors
-    /// When it still has some after half a minute.
+    /// Waits up to 30 s until `task` has no processes on `node`.
     pub fn ends_on(&self, node: &str, task: &str) -> Result<()> {
-        crate::wait::settled(&format!("{task} to end on {node}"), LIMIT, || {
+        crate::wait::settled(&format!("{task} to exit on {node}"), LIMIT, || {
             let left: Vec<_> = self.processes_of(task)?.into_keys().filter(|(at, _)| at == node).collect();
-            ensure!(left.is_empty(), "there is {left:?}");
+            ensure!(left.is_empty(), "instances still have processes: {left:?}");
             Ok(())
         })
     }
 
-    /// The nodes on which a task's processes can run: have any, and aren't frozen or being killed.
-    ///
-    /// # Errors
-    /// When the node's name makes no sense.
+    /// Returns the nodes where `task` has runnable processes, that is, processes that are neither frozen nor
+    /// being killed.
     pub fn runs_on(&self, task: &str) -> Result<Vec<String>> {
         let all = self.processes_of(task)?;
         let awake = all
@@ -144,21 +132,17 @@ impl Cluster {
         Ok(awake.map(|((node, _), _)| node).collect())
     }
 
-    /// What limits the processor time of a task's container, in each cgroup hierarchy.
-    ///
-    /// # Errors
-    /// When it has no processes, or has them on several nodes.
+    /// Returns the CPU quota of a task's container in each cgroup hierarchy. Fails unless exactly one
+    /// instance has processes.
     pub fn cpu_quota(&self, task: &str) -> Result<Vec<String>> {
         self.cgroup_files(task, "cpu", &["cpu.cfs_quota_us", "cpu.max"])
     }
 
-    /// The contents of those control files that a task's container has, in the unified hierarchy or that of a v1 controller.
-    ///
-    /// # Errors
-    /// When it has no processes, or has them on several nodes.
+    /// Reads those of the cgroup files `names` that exist for a task's container, in the unified hierarchy or
+    /// in the v1 hierarchy of `controller`. Fails unless exactly one instance has processes.
     pub fn cgroup_files(&self, task: &str, controller: &str, names: &[&str]) -> Result<Vec<String>> {
         let all = self.processes_of(task)?;
-        ensure!(all.len() == 1, "{task} has processes in {:?}", all.keys());
+        ensure!(all.len() == 1, "expected one instance of {task} with processes, found {:?}", all.keys());
         let pid = all.values().flatten().next().with_context(|| format!("{task} has no process"))?;
         let text = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
         let dirs = text.lines().filter_map(|line| {
@@ -171,33 +155,25 @@ impl Cluster {
         Ok(files.filter_map(|file| std::fs::read_to_string(file).ok()).collect())
     }
 
-    /// A node's durable state.
-    ///
-    /// # Errors
-    /// When the node's name makes no sense.
+    /// Returns the directory that holds a node's persistent state.
     pub fn data_dir(&self, node: &str) -> Result<PathBuf> {
         Ok(Home::of(self, node)?.data_dir)
     }
 
-    /// The shims that a task has on a node.
-    ///
-    /// # Errors
-    /// When the node's name makes no sense.
+    /// Returns the PIDs of a task's shims on `node`.
     pub fn shims_of(&self, node: &str, task: &str) -> Result<Vec<i32>> {
         let dir = self.data_dir(node)?;
         let is_its = |process: &Process| shim_of(process, &dir).is_some_and(|name| is_of(&name, task));
         Ok(process::all().iter().filter(|process| is_its(process)).map(|process| process.pid).collect())
     }
 
-    /// Lets what a task has on a node have so much memory and no more; says whether it has anything there.
-    ///
-    /// # Errors
-    /// When the node's agent doesn't run, or the kernel refuses.
+    /// Sets the memory limit of a task's cgroups on `node`, and returns whether any were found. The node
+    /// agent must be running.
     pub fn limit_memory(&self, node: &str, task: &str, bytes: u64) -> Result<bool> {
         let (bytes, mut found) = (bytes.to_string(), false);
         for dir in cgroup_dirs(self.pid(node)?, &Home::of(self, node)?) {
             for name in names_in(&dir).into_iter().filter(|name| is_of(name, task)) {
-                // With swap it may be no less, so that limit is lifted first.
+                // The memory+swap limit must not be below the memory limit, so lift it first.
                 let limits = [
                     ("memory.memsw.limit_in_bytes", "-1"),
                     ("memory.limit_in_bytes", &*bytes),
@@ -213,14 +189,12 @@ impl Cluster {
         Ok(found)
     }
 
-    /// Ends everything that runs on a node at once, as when its power fails. What is on its disk stays.
-    ///
-    /// # Errors
-    /// When its agent doesn't run, or a process doesn't end.
+    /// Simulates a power failure by killing a node's agent, shims and containers. The node's disk is left
+    /// intact.
     pub fn power_off(&self, node: &str) -> Result<()> {
         let home = Home::of(self, node)?;
         let agent = self.pid(node)?;
-        // Children first would let the agent report their end.
+        // Kill the agent first, or it would report its children's exits.
         process::kill_hard(agent)?;
         let all = process::all();
         let shims = all.iter().filter(|process| shim_of(process, &home.data_dir).is_some()).map(|p| p.pid);
@@ -228,10 +202,7 @@ impl Cluster {
         shims.chain(contained).collect::<Vec<_>>().into_iter().try_for_each(process::kill_hard)
     }
 
-    /// Lets none of a node's packets reach the schedulers any more, or all of them again. Other nodes get them all the time.
-    ///
-    /// # Errors
-    /// When the node has no network.
+    /// Partitions a node from the schedulers, or heals the partition. Traffic to other nodes is unaffected.
     pub fn cut_off(&self, node: &str, is_cut_off: bool) -> Result<()> {
         let change = if is_cut_off { "add" } else { "del" };
         ["10.77.0.1", "10.77.0.2", "10.77.0.3"].iter().try_for_each(|scheduler| {
@@ -240,7 +211,7 @@ impl Cluster {
         })
     }
 
-    /// Instances by node, as the cluster says.
+    /// Returns the instances that each node should run, according to the API.
     fn expected(&self) -> Result<BTreeMap<String, BTreeSet<String>>> {
         let mut expected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for task in self.tasks()? {
@@ -255,7 +226,8 @@ impl Cluster {
         Ok(expected)
     }
 
-    /// No node has a file that isn't a checkpoint's, or of one that it builds on, or is half written.
+    /// Checks that nodes store only the files of ready checkpoints and their bases, and no partially written
+    /// files.
     fn audit_checkpoints(&self) -> Result<()> {
         let ready = self.checkpoints()?.into_iter().filter(|c| c.phase == "ready");
         let known: BTreeSet<String> = ready.map(|checkpoint| checkpoint.name).collect();
@@ -263,7 +235,7 @@ impl Cluster {
         let dirs: Vec<PathBuf> = dirs.collect::<Result<_>>()?;
         let mut wanted = known.clone();
         for name in &known {
-            // Those that it builds on may have been deleted, and aren't listed then.
+            // A deleted base checkpoint isn't listed, but its file must remain.
             let mut next = base_of(&dirs, name)?;
             while let Some(base) = next.filter(|base| wanted.insert(base.clone())) {
                 next = base_of(&dirs, &base)?;
@@ -273,7 +245,7 @@ impl Cluster {
             for file in files_in(&dir) {
                 let name = file.strip_suffix(".dray").or_else(|| file.strip_suffix(".sha256"));
                 let wanted = name.is_some_and(|name| wanted.contains(name));
-                ensure!(wanted, "{} has {file}; the checkpoints are {known:?}", dir.display());
+                ensure!(wanted, "{} contains unexpected file {file}; known checkpoints: {known:?}", dir.display());
             }
         }
         Ok(())
@@ -283,7 +255,7 @@ impl Cluster {
         let home = Home::of(self, node)?;
         let agent = self.pid(node)?;
         let same = |what: &str, found: BTreeSet<String>| {
-            ensure!(found == *wanted, "{what}: there are {found:?}, there should be {wanted:?}");
+            ensure!(found == *wanted, "{what}: found {found:?}, expected {wanted:?}");
             Ok(())
         };
         same("containers with processes", instances(&home).into_keys().collect())?;
@@ -297,25 +269,25 @@ impl Cluster {
         };
         let known = self.volumes()?.into_iter().flat_map(copies).filter(|(on, _)| on == node);
         let known: BTreeSet<String> = known.map(|(_, directory)| directory).collect();
-        ensure!(volumes.is_subset(&known), "volumes: there are {volumes:?}, there should be {known:?}");
+        ensure!(volumes.is_subset(&known), "volumes: found {volumes:?}, expected {known:?}");
         for hierarchy in cgroup_dirs(agent, &home) {
             let mut found = names_in(&hierarchy);
-            // Only containers with I/O limits join this v1 hierarchy, but nothing may be left over there either.
+            // Only containers with I/O limits join this v1 hierarchy, so check it for leftovers only.
             if hierarchy.starts_with("/sys/fs/cgroup/blkio") {
                 found.extend(wanted.iter().cloned());
             }
             same(&hierarchy.display().to_string(), found)?;
         }
         let mounted = mounted_instances(agent)?;
-        ensure!(mounted.is_subset(wanted), "mounts: there are {mounted:?}, there should be {wanted:?}");
+        ensure!(mounted.is_subset(wanted), "mounts: found {mounted:?}, expected {wanted:?}");
         let (now, before) =
             (links(self, node)?.len(), self.baseline.links.get(node).copied().unwrap_or_default());
-        ensure!(now == before + wanted.len(), "{now} links, {before} of them before the first task");
+        ensure!(now == before + wanted.len(), "found {now} links, expected {before} plus one per task");
         self.audit_privacy(node)
     }
 }
 
-/// Instances of a node that have processes.
+/// Returns the PIDs of each instance that has processes on a node.
 fn instances(home: &Home) -> BTreeMap<String, Vec<i32>> {
     let mut found: BTreeMap<String, Vec<i32>> = BTreeMap::new();
     for process in process::all() {
@@ -326,28 +298,28 @@ fn instances(home: &Home) -> BTreeMap<String, Vec<i32>> {
     found
 }
 
-/// Whether an instance is one of a task.
+/// Returns whether `instance` (such as `redis-0@3`) belongs to `task`.
 fn is_of(instance: &str, task: &str) -> bool {
     instance.rsplit_once('@').is_some_and(|(name, _)| name == task)
 }
 
-/// The instance whose shim a process is.
+/// Returns the instance that `process` serves, if it is a shim of the node with this `data_dir`.
 fn shim_of(process: &Process, data_dir: &Path) -> Option<String> {
     let pair = process.arguments.windows(2).find(|pair| pair[0] == "--instance-dir")?;
     let dir = Path::new(&pair[1]).strip_prefix(data_dir).ok()?;
     Some(dir.file_name()?.to_string_lossy().into_owned())
 }
 
-/// Instances that have a shim.
+/// Returns the instances that have a shim. Fails if an instance has two.
 fn shims(data_dir: &Path) -> Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for instance in process::all().iter().filter_map(|process| shim_of(process, data_dir)) {
-        ensure!(found.insert(instance.clone()), "two shims for {instance}");
+        ensure!(found.insert(instance.clone()), "found two shims for {instance}");
     }
     Ok(found)
 }
 
-/// The node's directory in each cgroup hierarchy in which its agent's is.
+/// Returns the node's parent cgroup directory in each hierarchy that its agent belongs to.
 fn cgroup_dirs(agent: i32, home: &Home) -> Vec<PathBuf> {
     let own = std::fs::read_to_string(format!("/proc/{agent}/cgroup")).unwrap_or_default();
     let mounts =
@@ -362,7 +334,7 @@ fn cgroup_dirs(agent: i32, home: &Home) -> Vec<PathBuf> {
     dirs.into_iter().filter(|dir| dir.is_dir()).collect()
 }
 
-/// The instances that have mounts in a process' mount namespace.
+/// Returns the instances that have mounts in the mount namespace of `pid`.
 fn mounted_instances(pid: i32) -> Result<BTreeSet<String>> {
     let path = format!("/proc/{pid}/mountinfo");
     let text = std::fs::read_to_string(&path).context(path)?;
@@ -373,36 +345,36 @@ fn mounted_instances(pid: i32) -> Result<BTreeSet<String>> {
     Ok(names.collect())
 }
 
-/// The links that a node has, without the one that encrypts.
+/// Lists a node's network links, excluding the WireGuard link.
 fn links(cluster: &Cluster, node: &str) -> Result<Vec<String>> {
     let all = in_network_of(cluster, node, &["ip", "-oneline", "link"])?;
     Ok(all.lines().filter(|link| !link.contains(ENCRYPTING_LINK)).map(str::to_owned).collect())
 }
 
-/// What a command prints in a node's network.
+/// Runs a command in a node's network namespace and returns its stdout.
 fn in_network_of(cluster: &Cluster, node: &str, command: &[&str]) -> Result<String> {
     let net = format!("--net={}", cluster.netns(node)?.display());
-    let output = Command::new("nsenter").arg(net).args(command).output().context("nsenter")?;
+    let output = Command::new("nsenter").arg(net).args(command).output().context("failed to run nsenter")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The checkpoint that another builds on, from the header of its file (`docs/checkpoint-format.md`) on the first node that
-/// has one.
+/// Returns the base of checkpoint `name`, read from the file header (`docs/checkpoint-format.md`) on the
+/// first node that has the file.
 fn base_of(dirs: &[PathBuf], name: &str) -> Result<Option<String>> {
     let file = dirs.iter().find_map(|dir| File::open(dir.join(format!("{name}.dray"))).ok());
-    let mut file = file.with_context(|| format!("no node has the file of {name}"))?;
-    // "DRAYCKPT", the version, the section's kind; its length, its checksum.
+    let mut file = file.with_context(|| format!("file of checkpoint {name} not found on any node"))?;
+    // Layout: "DRAYCKPT", version, section kind, section length, section checksum.
     let (mut length, mut header) = ([0; 4], Vec::new());
     file.seek(SeekFrom::Start(13))?;
     file.read_exact(&mut length)?;
     file.seek(SeekFrom::Current(4))?;
     file.take(u32::from_le_bytes(length).into()).read_to_end(&mut header)?;
-    let header: Header = serde_json::from_slice(&header).with_context(|| format!("the header of {name}"))?;
+    let header: Header = serde_json::from_slice(&header).with_context(|| format!("failed to parse the header of checkpoint {name}"))?;
     Ok(header.subject.base)
 }
 
-/// The part of a checkpoint's header that says what it builds on.
+/// The part of a checkpoint header that names the base checkpoint.
 #[derive(Debug, Deserialize)]
 struct Header {
     subject: Subject,
@@ -413,14 +385,14 @@ struct Subject {
     base: Option<String>,
 }
 
-/// Names of the files in a directory; none where it isn't there.
+/// Lists the file names in `dir`. Empty if `dir` doesn't exist.
 fn files_in(dir: &Path) -> BTreeSet<String> {
     let entries =
         std::fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_file());
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Names of the directories in a directory; none where it isn't there.
+/// Lists the subdirectory names in `dir`. Empty if `dir` doesn't exist.
 pub(crate) fn names_in(dir: &Path) -> BTreeSet<String> {
     let entries =
         std::fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());

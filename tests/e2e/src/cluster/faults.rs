@@ -1,8 +1,8 @@
-//! The agents' failpoints: a migration held or broken at a known step.
+//! Fault injection: failpoints that pause or fail a migration at a known step, and network partitions between
+//! nodes.
 //!
-//! An agent that was started with `DRAY_FAILPOINTS=DIR` looks for the file
-//! `DIR/<node>.<point>` when it comes to a point. Its content says what shall
-//! happen; `<file>.reached` says that it did. Also: the network between two nodes.
+//! An agent started with `DRAY_FAILPOINTS=DIR` checks for the file `DIR/<node>.<point>` at each failpoint.
+//! The file's content selects the action, and the agent creates `<file>.reached` when it hits the failpoint.
 
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, ensure};
@@ -10,75 +10,76 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Where in a migration.
+/// A step of a migration or checkpoint at which a fault can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Point {
-    /// Source: the way to the target is open; nothing was copied yet.
+    /// Source: connected to the target, nothing copied yet.
     SourcePreCopy,
-    /// Source: the task's processor time was lowered; before the next round.
+    /// Source: the task's CPU was throttled, before the next pre-copy round.
     SourceThrottled,
-    /// Source: about to freeze the task; it still runs.
+    /// Source: about to freeze the task, which is still running.
     SourceConverged,
-    /// Source: frozen, and CRIU has not looked at it yet.
+    /// Source: the task is frozen, but CRIU has not started the dump.
     SourceDumping,
-    /// Source: frozen. If this fails, one changed page is silently left out.
+    /// Source: the task is frozen. Failing here silently skips one dirty page.
     SourceTrackingPages,
-    /// Source: frozen. If this fails, the latest writes to the volumes are silently left out, past the audit.
+    /// Source: the task is frozen. Failing here silently skips the latest volume writes, bypassing the write
+    /// tracker's audit.
     SourceTrackingVolumes,
-    /// Source: dumped, CRIU held; nothing sent.
+    /// Source: the dump is complete and CRIU is paused, but the dump hasn't been sent.
     SourceFrozen,
-    /// Source: some of it sent.
+    /// Source: the dump is partially sent.
     SourceSending,
-    /// Source: the target has everything.
+    /// Source: the target has received everything.
     SourceSent,
-    /// Source: the log says Committed; nothing killed.
+    /// Source: the migration is committed, but the frozen processes haven't been killed.
     SourceCommitted,
-    /// Source: the log says Aborted; still frozen.
+    /// Source: the migration is aborted, but the task is still frozen.
     SourceThawing,
-    /// Source, after a post-copy: about to give some of its memory.
+    /// Source, during post-copy: about to serve memory pages to the target.
     SourceLending,
-    /// A checkpoint has all of its content; its file isn't on the disk yet.
+    /// A checkpoint's content is complete, but its file isn't durable yet.
     CheckpointWritten,
-    /// A checkpoint was restored, and is held.
+    /// A checkpoint was restored, but its processes haven't been resumed.
     CheckpointRestored,
-    /// Either side: about to remove what it has.
+    /// Source or target: about to remove its instance of the task.
     Removing,
-    /// Target: it prepares. If this fails, it will carry nothing of what CRIU loses.
+    /// Target: preparing. Failing here skips restoring the state that CRIU itself loses.
     TargetCarrying,
-    /// Target: before it reports Prepared.
+    /// Target: about to report the Prepared phase.
     TargetPrepared,
-    /// Target: a tree of files begins to arrive; on the thread that is to make it.
+    /// Target: a file tree starts to arrive. Runs on the thread that unpacks it.
     TargetUnpacking,
-    /// Target: the first pages have arrived; none is put away.
+    /// Target: the first pages have arrived, but none is stored yet.
     TargetReceivingPages,
-    /// Target: it keeps back what this node sends to the frozen task.
+    /// Target: buffering the packets that this node sends to the frozen task.
     TargetHolding,
-    /// Target: everything has arrived; the source doesn't know yet.
+    /// Target: everything has arrived, but isn't acknowledged to the source yet.
     TargetSealed,
-    /// Target: has everything; before it restores.
+    /// Target: everything has arrived, and the restore is about to start.
     TargetReceived,
-    /// Target: CRIU has made the namespaces; no network yet.
+    /// Target: CRIU has created the namespaces, but the network isn't attached yet.
     TargetJoining,
-    /// Target: CRIU has made the processes; their loopback link is still closed.
+    /// Target: CRIU has created the processes, but their loopback traffic is still blocked.
     TargetRestoring,
-    /// Target: restored and held; before it reports that.
+    /// Target: the processes are restored and frozen, before the Restored phase is reported.
     TargetRestored,
-    /// Target: the log says Committed; not resumed.
+    /// Target: the migration is committed, but the task hasn't resumed.
     TargetCommitted,
-    /// Target: its lease is there; about to tell the shim.
+    /// Target: holds the task's lease, and is about to tell the shim to resume.
     TargetResuming,
-    /// Target: the task runs; not all of its memory is there yet.
+    /// Target, during post-copy: the task is running, but some memory is still missing.
     TargetFilling,
 }
 
 impl Point {
-    /// Whether the source comes to it, and not the target.
+    /// Returns whether this failpoint is on the source node rather than the target.
     #[must_use]
     pub fn is_sources(self) -> bool {
         self.name().starts_with("source")
     }
 
-    /// What the agents call it.
+    /// Returns the failpoint's name as the agents know it.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -114,26 +115,23 @@ impl Point {
     }
 }
 
-/// What shall happen there.
+/// What an agent does when it hits a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Wait until the failpoint is removed.
     Pause,
-    /// The step fails.
+    /// Fail the current step.
     Fail,
 }
 
-/// A failpoint that is set; removed when dropped, which ends a pause.
+/// An active failpoint. Dropping it removes the failpoint, which ends a pause.
 #[derive(Debug)]
 pub struct Failpoint {
     file: PathBuf,
 }
 
 impl Failpoint {
-    /// Sets a failpoint on a node.
-    ///
-    /// # Errors
-    /// When the file can't be written.
+    /// Sets a failpoint on a node by writing its file in `dir`.
     pub fn set(dir: &Path, node: &str, point: Point, action: Action) -> Result<Failpoint> {
         let file = dir.join(format!("{node}.{}", point.name()));
         let word = match action {
@@ -142,18 +140,15 @@ impl Failpoint {
         };
         let failpoint = Failpoint { file };
         failpoint.forget_reached();
-        // Renamed into place: the agent must not read a file without its content.
+        // Write and rename, so that the agent never reads an empty file.
         let file = &failpoint.file;
         let draft = file.with_extension("draft");
-        std::fs::write(&draft, word).with_context(|| format!("write {}", draft.display()))?;
-        std::fs::rename(&draft, file).with_context(|| format!("write {}", file.display()))?;
+        std::fs::write(&draft, word).with_context(|| format!("failed to write {}", draft.display()))?;
+        std::fs::rename(&draft, file).with_context(|| format!("failed to rename the failpoint file to {}", file.display()))?;
         Ok(failpoint)
     }
 
-    /// Waits until the agent has come there.
-    ///
-    /// # Errors
-    /// When it doesn't within 20 s.
+    /// Waits up to 20 s until the agent hits the failpoint.
     pub fn reached(&self) -> Result<()> {
         let mark = self.mark();
         crate::wait::until(&mark.display().to_string(), Duration::from_secs(20), || {
@@ -161,13 +156,14 @@ impl Failpoint {
         })
     }
 
-    /// Whether the agent has come there.
+    /// Returns whether the agent has hit the failpoint.
     #[must_use]
     pub fn is_reached(&self) -> bool {
         self.mark().exists()
     }
 
-    /// An earlier failpoint at the same place may live still, and its mark with it.
+    /// Removes the `.reached` marker, which an earlier, still active failpoint at the same step may have
+    /// left.
     fn forget_reached(&self) {
         let _ = std::fs::remove_file(self.mark());
     }
@@ -181,23 +177,21 @@ impl Failpoint {
 
 impl Drop for Failpoint {
     fn drop(&mut self) {
-        // Gone already where the agent took it, or where the cluster's directory went first.
+        // The file is already gone if the agent consumed it or the cluster's directory was removed.
         let _ = std::fs::remove_file(&self.file);
         self.forget_reached();
     }
 }
 
-/// Lets no packet of one node's underlay address into another node, while it lives.
+/// A one-way network partition: one node drops all packets from another node's underlay address. Dropping the
+/// value heals it.
 #[derive(Debug)]
 pub struct Cut {
     net: String,
 }
 
 impl Cut {
-    /// Cuts a node off from what another one sends it.
-    ///
-    /// # Errors
-    /// When the rule is refused.
+    /// Makes `node` drop all packets from `other`.
     pub fn between(cluster: &Cluster, node: &str, other: &str) -> Result<Cut> {
         let other = cluster.member(other)?.underlay();
         let cut = Cut { net: format!("--net={}", cluster.netns(node)?.display()) };
@@ -208,7 +202,7 @@ impl Cut {
     }
 
     fn nft(&self, rules: &str) -> Result<()> {
-        let output = Command::new("nsenter").args([&self.net, "nft", rules]).output().context("nft")?;
+        let output = Command::new("nsenter").args([&self.net, "nft", rules]).output().context("failed to run nft")?;
         ensure!(output.status.success(), "nft {rules}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }

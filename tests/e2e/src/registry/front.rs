@@ -1,4 +1,5 @@
-//! A server before a real registry that misbehaves on demand. It wants tokens as Docker Hub does, and also serves as a proxy.
+//! A fault-injecting proxy in front of a real registry. It requires bearer tokens like Docker Hub, and can
+//! also act as an HTTP proxy.
 
 use super::{Registry, inside};
 use anyhow::{Context, Result};
@@ -7,30 +8,30 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Faults hit only answers with more bytes than this, which are layers.
+/// Faults apply only to responses larger than this, which are layers.
 const LAYER_BYTES_MIN: usize = 20_000;
 
-/// What happens to one request for a layer.
+/// A fault to inject into one layer request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The answer is 503.
+    /// Respond with 503.
     Fail,
-    /// The answer is 429, with a `Retry-After` of so many seconds.
+    /// Respond with 429 and a `Retry-After` of this many seconds.
     Limit(u32),
-    /// One byte of the layer is wrong.
+    /// Corrupt one byte of the layer.
     Lie,
-    /// The connection ends after half of the answer.
+    /// Close the connection after half of the response.
     Cut,
-    /// Half of the answer is sent, and then nothing until the client gives up.
+    /// Send half of the response, then hang until the client disconnects.
     Stall,
-    /// The layer is sent from its beginning, whatever range was asked for.
+    /// Ignore the `Range` header and send the whole layer.
     IgnoreRange,
 }
 
-/// The running server. It ends when this is dropped.
+/// A running fault-injecting registry proxy, stopped on drop.
 #[derive(Debug)]
 pub struct Front {
-    /// Where the server listens.
+    /// The proxy's listen address.
     pub address: SocketAddr,
     listener: TcpListener,
     shared: Arc<Shared>,
@@ -44,10 +45,7 @@ struct Shared {
 }
 
 impl Front {
-    /// Starts to serve before a plain registry.
-    ///
-    /// # Errors
-    /// When the port is taken.
+    /// Starts a proxy on port 5001 in front of a plain registry.
     pub fn before(registry: &Registry) -> Result<Front> {
         let address = SocketAddr::new(registry.address.ip(), 5001);
         let shared = Arc::new(Shared {
@@ -68,13 +66,13 @@ impl Front {
         })
     }
 
-    /// Sets what happens to the next requests for layers, and forgets the earlier requests.
+    /// Queues the faults for the next layer requests, and clears the recorded offsets.
     pub fn plan(&self, faults: &[Fault]) {
         *lock(&self.shared.faults) = faults.iter().copied().collect();
         lock(&self.shared.offsets).clear();
     }
 
-    /// For each request for a layer, the first byte that it has asked for.
+    /// Returns the starting byte offset of each layer request.
     #[must_use]
     pub fn offsets(&self) -> Vec<usize> {
         lock(&self.shared.offsets).clone()
@@ -83,7 +81,7 @@ impl Front {
 
 impl Drop for Front {
     fn drop(&mut self) {
-        // This ends `accept`, and fails only if that has ended already.
+        // Shutting down unblocks `accept`. It fails only if the listener is already shut down.
         let _ = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
     }
 }
@@ -92,7 +90,7 @@ impl Shared {
     fn serve(&self, mut client: &TcpStream) -> Result<()> {
         let lines = BufReader::new(client).lines().map_while(Result::ok);
         let mut head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-        if head.first().context("no request")?.contains("/token?") {
+        if head.first().context("empty HTTP request")?.contains("/token?") {
             return answer(client, "200 OK", r#"{"token":"granted"}"#);
         }
         if !head.iter().any(|line| line.ends_with("Bearer granted")) {

@@ -1,4 +1,4 @@
-//! What is done in one move: all of it follows from a seed.
+//! Derives one soak step (task, target, fault and timing) deterministically from a seed.
 
 use crate::cluster::faults::Point;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -6,59 +6,59 @@ use rand::{RngExt, SeedableRng};
 use std::fmt;
 use std::time::Duration;
 
-/// What goes wrong.
+/// A fault to inject during a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// Nothing.
+    /// Inject no fault.
     Nothing,
-    /// The source's agent is killed.
+    /// Kill the source node's agent.
     KillSource,
-    /// The target's agent is killed.
+    /// Kill the target node's agent.
     KillTarget,
-    /// The source's agent is stopped for a while.
+    /// Pause the source node's agent with SIGSTOP.
     StopSource,
-    /// The target's agent is stopped for a while.
+    /// Pause the target node's agent with SIGSTOP.
     StopTarget,
-    /// The source's shim is stopped for a while.
+    /// Pause the task's shim on the source with SIGSTOP.
     StopSourceShim,
-    /// The target's shim is stopped for a while.
+    /// Pause the task's shim on the target with SIGSTOP.
     StopTargetShim,
-    /// The target's shim is killed, before the task is the target's.
+    /// Kill the task's shim on the target before the commit.
     KillTargetShim,
-    /// The CRIU that dumps is killed.
+    /// Kill the CRIU dump process.
     KillDump,
-    /// The CRIU that dumps is stopped for a while.
+    /// Pause the CRIU dump process with SIGSTOP.
     StopDump,
-    /// The CRIU that restores is killed, before the task is the target's.
+    /// Kill the CRIU restore process before the commit.
     KillRestore,
-    /// The CRIU that restores is stopped for a while.
+    /// Pause the CRIU restore process with SIGSTOP.
     StopRestore,
-    /// The leading scheduler is killed.
+    /// Kill the Raft leader.
     KillLeader,
-    /// The leading scheduler is stopped for a while.
+    /// Pause the Raft leader with SIGSTOP.
     StopLeader,
-    /// Nothing gets from the source to the target.
+    /// Drop all packets from the source to the target.
     CutThere,
-    /// Nothing gets from the target to the source.
+    /// Drop all packets from the target to the source.
     CutBack,
-    /// Nothing gets from either to the other.
+    /// Drop all packets between source and target, in both directions.
     CutBoth,
-    /// All links are slow.
+    /// Limit the bandwidth of all links.
     Slow,
-    /// The target's disk is full.
+    /// Fill the target's disk.
     FullDisk,
-    /// The target's cgroup for the task has no memory.
+    /// Set the task's memory limit on the target too low to restore it.
     NoMemory,
-    /// The same task, and another one, are to move at the same time.
+    /// Request concurrent migrations of the same task and of other tasks.
     SecondMove,
-    /// The target is drained meanwhile.
+    /// Drain the target during the migration.
     Drain,
-    /// The move is cancelled.
+    /// Cancel the migration.
     Cancel,
 }
 
 impl Fault {
-    /// All of them.
+    /// Every fault that the soak test can inject.
     pub const ALL: [Fault; 23] = [
         Fault::Nothing,
         Fault::KillSource,
@@ -85,18 +85,18 @@ impl Fault {
         Fault::Cancel,
     ];
 
-    /// Whether other moves than the planned one come of it.
+    /// Returns whether the fault causes migrations in addition to the planned one.
     #[must_use]
     pub fn moves_others(self) -> bool {
         matches!(self, Fault::SecondMove | Fault::Drain)
     }
 
-    /// The moments at which it can be caused; empty: at any.
+    /// Returns the failpoints at which this fault can be injected. Empty means any.
     fn points(self) -> &'static [Point] {
         match self {
             Fault::KillDump | Fault::StopDump => &DUMPING,
             Fault::KillRestore | Fault::StopRestore => &RESTORING,
-            // What is the target's is lost with its shim; that is what its restart policy is for.
+            // After the commit, killing the shim loses the task, which is a case for the restart policy.
             Fault::KillTargetShim => &UNDECIDED_TARGET,
             Fault::NoMemory => &PREPARED,
             Fault::Nothing
@@ -131,7 +131,7 @@ const UNDECIDED_TARGET: [Point; 6] = [
     Point::TargetJoining,
     Point::TargetRestored,
 ];
-/// All that every move comes to.
+/// The failpoints that every migration passes.
 const ANY: [Point; 15] = [
     Point::SourcePreCopy,
     Point::SourceConverged,
@@ -150,12 +150,12 @@ const ANY: [Point; 15] = [
     Point::TargetFilling,
 ];
 
-/// When it goes wrong.
+/// When to inject a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
-    /// When the move has come to a point.
+    /// When the migration reaches a failpoint.
     At(Point),
-    /// So long after it was asked for.
+    /// This long after the migration was requested.
     After(Duration),
 }
 
@@ -168,25 +168,25 @@ impl fmt::Display for Moment {
     }
 }
 
-/// One move.
+/// One migration of the soak test, with its fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// From which all of it follows.
+    /// The seed from which the whole step is derived.
     pub seed: u64,
-    /// What moves.
+    /// The task to migrate.
     pub task: String,
-    /// What goes wrong.
+    /// The fault to inject.
     pub fault: Fault,
-    /// When.
+    /// When to inject the fault.
     pub moment: Moment,
-    /// How long it stays wrong.
+    /// How long the fault lasts before it is healed.
     pub lasts: Duration,
-    /// Where it may go to, in this order.
+    /// Candidate target nodes, in order of preference.
     nodes: Vec<String>,
 }
 
 impl Step {
-    /// The step of a seed. Each fault comes as often as any other.
+    /// Derives a step from a seed. All faults are equally likely.
     #[must_use]
     pub fn of(seed: u64, tasks: &[String], nodes: &[String]) -> Step {
         let mut dice = Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -209,8 +209,8 @@ impl Step {
         }
     }
 
-    /// The value of `--verify`. Comparing contents fills in all memory before the commit, so the faults after the commit are
-    /// caused without it: they are meant to hit a pager at work.
+    /// Returns the value for `--verify`. Content verification loads all memory before the commit, so it is
+    /// disabled for post-commit faults, which should hit the pager while it is still loading pages.
     #[must_use]
     pub fn verification(&self) -> &'static str {
         let is_after_commit = matches!(
@@ -220,7 +220,7 @@ impl Step {
         if is_after_commit { "state" } else { "contents" }
     }
 
-    /// Where it goes to from there.
+    /// Returns the target node for a task that is now on `source`.
     #[must_use]
     pub fn target(&self, source: &str) -> String {
         self.nodes.iter().find(|node| *node != source).cloned().unwrap_or_default()

@@ -1,12 +1,12 @@
-//! The programs that move, and what watches them: whoever is lost, restarted, duplicated or set back is found out.
+//! The soak test's workloads, and the checks that detect a lost, restarted, duplicated or rolled-back task.
 //!
-//! | program | watched by |
+//! | workload | check |
 //! | --- | --- |
-//! | Redis | a client that increments a counter over one connection; each reply must be the next number |
-//! | `dray-load` | the same, and it knows what every byte of its memory, files and sockets must be |
-//! | a shell that forks all the time and counts into a volume | its log: each line is the next number |
+//! | Redis | a client increments a counter over one connection; each reply must be the next number |
+//! | `dray-load` | a counter client, plus a self-check of its memory, files and sockets |
+//! | a shell that constantly forks and writes a counter to a volume | each log line must be the next number |
 //!
-//! The log of each has all that it had before.
+//! In addition, each task's log must keep all of its earlier content.
 
 use super::plan::Fault;
 use crate::client::Counting;
@@ -20,27 +20,29 @@ use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(30);
 const POLICY: &str = "{ timeout: 20s, downtimeBudget: 300ms, onTimeout: force }";
-/// Memory that changes, files, sockets, threads and children.
+/// Arguments for `dray-load`: changing memory, files, sockets, threads and child processes.
 const LOAD: [&str; 6] =
     ["--mib=32", "--rate=10", "--threads=2", "--processes=2", "--files=/var/load", "--everything"];
-/// Forks two programs for each number. While `/dev/shm/busy` exists, it also writes to its volume as fast as it can.
+/// A counter script that forks two processes per number. While `/dev/shm/busy` exists, it also writes to its
+/// volume as fast as it can.
 const SHELL: &str = "cd /data; while true; do if [ -e /dev/shm/busy ]; \
     then dd if=/dev/urandom of=noise bs=64k count=32 conv=notrunc,fsync 2>/dev/null; else sleep 0.1; fi; done & \
     n=0; while true; do n=$((n+1)); echo $n >new; mv new n; echo count $(cat n); sleep 0.05; done";
 
-/// All of them, running.
+/// The running workloads and their clients.
 pub(super) struct Programs {
     redis: Counting,
     load: Load,
     counting: Counting,
-    /// The shell's last line.
+    /// The last counter value that the shell logged.
     counted: u64,
-    /// Each task's log.
+    /// Each task's log as of the last check.
     printed: BTreeMap<String, String>,
 }
 
 impl Programs {
-    /// Starts them and their clients; the clients are outside of all nodes.
+    /// Starts the workloads and their clients. The clients are host threads in the first node's network
+    /// namespace.
     pub(super) fn start(cluster: &Cluster) -> Result<Programs> {
         for image in ["redis", "busybox"] {
             cluster.import(image)?;
@@ -77,7 +79,7 @@ impl Programs {
         Ok(())
     }
 
-    /// Each goes on from where it was after a fault, and was not restarted.
+    /// Checks that after a fault, every workload continues where it left off and wasn't restarted.
     pub(super) fn go_on(&mut self, cluster: &Cluster, fault: Fault) -> Result<()> {
         self.redis.goes_on(PATIENT).context("redis-0")?;
         self.counting.goes_on(PATIENT).context("load-0")?;
@@ -89,8 +91,8 @@ impl Programs {
             let printed = self.printed.entry(name.clone()).or_default();
             let log = cluster.ctl(&["logs", &name])?;
             let new = log.strip_prefix(printed.as_str());
-            let new = new.with_context(|| format!("{name}: its log was {printed:?}, and is {log:?}"))?;
-            // A full disk takes no lines.
+            let new = new.with_context(|| format!("log of {name} lost content: was {printed:?}, now {log:?}"))?;
+            // Log lines may be dropped while the disk is full.
             if name == "shell-0" && fault != Fault::FullDisk {
                 let before = printed.lines().last();
                 numbers(before.into_iter().chain(new.lines())).context(name)?;
@@ -100,31 +102,32 @@ impl Programs {
         Ok(())
     }
 
-    /// No client has seen an error.
+    /// Stops the clients, and checks that none saw an error.
     pub(super) fn stop(self) -> Result<()> {
         for counting in [self.redis, self.counting] {
             let tally = counting.stop();
-            ensure!(tally.errors.is_empty() && tally.last == tally.requests, "a counter: {tally:?}");
+            ensure!(tally.errors.is_empty() && tally.last == tally.requests, "counter client saw errors or a wrong count: {tally:?}");
         }
         Ok(())
     }
 }
 
-/// The log's last lines are numbers in a row, and go on after the last one known.
+/// Waits until the shell logs a number above `before`, and returns it. The last log lines must be
+/// consecutive.
 fn counts_on(cluster: &Cluster, before: u64) -> Result<u64> {
-    wait::until("the shell to count", PATIENT, || {
+    wait::until("the shell's counter to advance", PATIENT, || {
         let log = cluster.ctl(&["logs", "shell-0", "--tail", "20"])?;
         Ok(numbers(log.lines())?.filter(|last| *last > before))
     })
 }
 
-/// The last of some lines, each of which must be the next number.
+/// Checks that `count N` lines are consecutive, and returns the last number.
 fn numbers<'l>(lines: impl Iterator<Item = &'l str>) -> Result<Option<u64>> {
     let mut last = None;
     for line in lines {
         let number: Option<u64> = line.strip_prefix("count ").and_then(|number| number.parse().ok());
-        let number = number.with_context(|| format!("{line:?} is no number"))?;
-        ensure!(last.is_none_or(|last| number == last + 1), "{number} follows {last:?}");
+        let number = number.with_context(|| format!("expected a counter line, got {line:?}"))?;
+        ensure!(last.is_none_or(|last| number == last + 1), "counter is not consecutive: {number} follows {last:?}");
         last = Some(number);
     }
     Ok(last)

@@ -1,4 +1,4 @@
-//! Causes one fault at its moment, and takes it back.
+//! Injects a soak step's fault at the planned time, and heals it afterwards.
 
 use super::plan::{Fault, Moment, Step};
 use crate::cluster::Cluster;
@@ -10,26 +10,26 @@ use crate::wait;
 use anyhow::{Result, ensure};
 use std::time::Duration;
 
-/// How long a move may take to come to its moment.
+/// Maximum time for a migration to reach the planned failpoint.
 const PATIENT: Duration = Duration::from_secs(30);
-/// Less than any program needs.
+/// A memory limit too low for any workload.
 const NO_MEMORY_BYTES: u64 = 1 << 20;
-/// More than any needs.
+/// A memory limit high enough for every workload.
 const ENOUGH_MEMORY_BYTES: u64 = 256 << 20;
 
-/// How a fault is taken back.
+/// An action that heals an injected fault.
 enum Undo {
-    /// By being dropped.
+    /// Drop a guard.
     Drop { _what: Box<dyn std::any::Any> },
-    /// Start again what was killed.
+    /// Restart the killed daemons.
     Up,
-    /// Give what has come through all the same its memory.
+    /// Raise the memory limit again, in case the task survived on the target.
     Memory,
-    /// Let the node take tasks again.
+    /// Uncordon the drained node.
     Uncordon(String),
 }
 
-/// One fault.
+/// The injection of one fault into one migration.
 pub(super) struct Strike<'a> {
     cluster: &'a Cluster,
     step: &'a Step,
@@ -40,7 +40,7 @@ pub(super) struct Strike<'a> {
 }
 
 impl<'a> Strike<'a> {
-    /// Sees to it that the move waits at the moment.
+    /// Sets a failpoint that pauses the migration, if the step's fault is triggered at one.
     pub(super) fn prepare(
         cluster: &'a Cluster,
         step: &'a Step,
@@ -57,7 +57,8 @@ impl<'a> Strike<'a> {
         Ok(Strike { cluster, step, source, target, held, undo: Vec::new() })
     }
 
-    /// Waits for the moment and causes the fault; says whether there was such a moment. The fault lasts a while.
+    /// Waits for the trigger, injects the fault and sleeps for its duration. Returns whether the fault was
+    /// injected.
     pub(super) fn strike(&mut self, migration: &str) -> Result<bool> {
         let came = self.moment_comes(migration)?;
         let struck = came && self.cause(migration)?;
@@ -70,7 +71,7 @@ impl<'a> Strike<'a> {
 
     fn moment_comes(&self, migration: &str) -> Result<bool> {
         match (&self.held, self.step.moment) {
-            (Some(held), _) => wait::until("the moment", PATIENT, || {
+            (Some(held), _) => wait::until("the migration to reach the failpoint", PATIENT, || {
                 if held.is_reached() {
                     return Ok(Some(true));
                 }
@@ -86,7 +87,7 @@ impl<'a> Strike<'a> {
         }
     }
 
-    /// Causes it, if what it is about is there.
+    /// Applies the fault. Returns false if the process or cgroup that it targets doesn't exist.
     fn cause(&mut self, migration: &str) -> Result<bool> {
         let (cluster, task) = (self.cluster, self.step.task.as_str());
         let (source, target) = (self.source, self.target);
@@ -103,7 +104,8 @@ impl<'a> Strike<'a> {
             Fault::StopDump => self.stop(&process::crius_of(cluster.pid(source)?)),
             Fault::KillRestore => {
                 let killed = kill_all(&self.restoring()?)?;
-                // A task that is committed before its node has noticed is lost with it.
+                // Wait for the processes to exit: if the migration commits before the node notices the kill,
+                // the task is lost.
                 cluster.ends_on(target, task).map(|()| killed)
             }
             Fault::StopRestore => self.stop(&self.restoring()?),
@@ -126,7 +128,7 @@ impl<'a> Strike<'a> {
                 self.undo.push(Undo::Uncordon(target.to_owned()));
                 cluster.ctl(&["drain", target, "--no-wait"]).map(|_| true)
             }
-            // Too late, if it has been committed.
+            // Ignore the exit status: canceling fails once the migration is committed.
             Fault::Cancel => cluster.ctl_output(&["cancel", migration], b"").map(|_| true),
         }
     }
@@ -154,21 +156,21 @@ impl<'a> Strike<'a> {
         Ok(shims.into_iter().flat_map(process::crius_of).collect())
     }
 
-    /// The same task again, which must be refused, and another one.
+    /// Requests a second migration of the task, which must be rejected, and migrations of the other tasks.
     fn second_move(&self) -> Result<bool> {
         let task = self.step.task.as_str();
         let busy = !self.cluster.task(task)?.migration.is_empty();
         let again = self.cluster.ctl_output(&["migrate", "--no-wait", task, "--to", self.target], b"")?;
-        ensure!(!busy || !again.status.success(), "{task} is moved twice at a time");
+        ensure!(!busy || !again.status.success(), "a second concurrent migration of {task} was accepted");
         let all = self.cluster.tasks()?;
         for other in all.iter().filter(|other| other.name != task && other.node != self.target) {
-            // Its own move may be refused, as any.
+            // Ignore the exit status: any migration may be rejected.
             self.cluster.ctl_output(&["migrate", "--no-wait", &other.name, "--to", self.target], b"")?;
         }
         Ok(true)
     }
 
-    /// Takes it back.
+    /// Heals the injected fault.
     pub(super) fn heal(mut self) -> Result<()> {
         for undo in std::mem::take(&mut self.undo) {
             match undo {

@@ -1,4 +1,4 @@
-//! What came of the moves, by fault and by the moment at which it struck.
+//! Soak test results, grouped by fault and injection point.
 
 use super::plan::{Fault, Step};
 use crate::view::Migration;
@@ -7,33 +7,33 @@ use comfy_table::presets::UTF8_FULL_CONDENSED;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Counts.
+/// Numbers of completed and aborted migrations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Count {
     moved: u64,
     stayed: u64,
 }
 
-/// A move after which something was not as it should be.
+/// A soak step that failed its checks.
 #[derive(Debug, Clone)]
 pub struct Failure {
-    /// Its seed.
+    /// The seed that reproduces the step.
     pub seed: u64,
-    /// What was wrong.
+    /// The error message.
     pub what: String,
 }
 
-/// All moves so far.
+/// The results of all soak steps so far.
 #[derive(Debug, Clone, Default)]
 pub struct Tally {
     counts: BTreeMap<(Fault, String), Count>,
-    /// What went wrong.
+    /// The steps that failed their checks.
     pub failures: Vec<Failure>,
     longest_freeze_us: u64,
 }
 
 impl Tally {
-    /// A move went as it should. A fault that found no moment to strike counts as none.
+    /// Records a step that passed its checks. A fault that couldn't be injected counts as no fault.
     pub(super) fn count(&mut self, step: &Step, struck: bool, migration: &Migration) {
         let (fault, moment) = if struck && step.fault != Fault::Nothing {
             (step.fault, step.moment.to_string())
@@ -57,27 +57,27 @@ impl Tally {
         })
     }
 
-    /// How many moves there were.
+    /// Returns the total number of migrations, including failures.
     #[must_use]
     pub fn moves(&self) -> u64 {
         let Count { moved, stayed } = self.sum(None);
         moved + stayed + self.failures.len() as u64
     }
 
-    /// One line about all.
+    /// Formats a one-line summary.
     #[must_use]
     pub fn line(&self) -> String {
         let Count { moved, stayed } = self.sum(None);
         let failed = self.failures.len();
-        format!("{} moves: {moved} moved, {stayed} stayed where they were, {failed} failed", self.moves())
+        format!("{} migrations: {moved} completed, {stayed} safely aborted, {failed} failed checks", self.moves())
     }
 
-    /// A row for each fault.
+    /// Formats a table with one row per fault.
     #[must_use]
     pub fn table(&self) -> String {
         let mut table = Table::new();
         table.load_style(UTF8_FULL_CONDENSED);
-        table.set_header(["fault", "struck at (times)", "moved", "stayed"]);
+        table.set_header(["fault", "injected at (count)", "completed", "aborted"]);
         for fault in Fault::ALL {
             let Count { moved, stayed } = self.sum(Some(fault));
             if moved + stayed == 0 {
@@ -95,7 +95,7 @@ impl Tally {
         table.to_string()
     }
 
-    /// All of it, for machines.
+    /// Returns the results as JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         let counts = self.counts.iter().map(|((fault, moment), count)| {

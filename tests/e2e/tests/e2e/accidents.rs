@@ -1,4 +1,4 @@
-//! No accident of the control plane stops a running task.
+//! Running tasks survive the loss or rollback of the schedulers' data.
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
@@ -10,11 +10,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const SOON: Duration = Duration::from_secs(30);
-/// A script whose processes stay the same.
+/// An idle script whose PIDs never change.
 const WAIT: &str = "trap exit TERM; sleep 600 & wait";
 const SCHEDULERS: [&str; 3] = ["scheduler-1", "scheduler-2", "scheduler-3"];
 
-/// Replaces the files in `to` by those in `from`, or by nothing.
+/// Replaces the files in `to` with those in `from`, or empties `to` if `from` is `None`.
 fn replace_files(from: Option<&Path>, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     to.read_dir()?.try_for_each(|file| fs::remove_file(file?.path()))?;
@@ -43,7 +43,7 @@ fn restore(cluster: &Cluster, backup: Option<&str>) -> Result<()> {
 }
 
 fn status_says(cluster: &Cluster, texts: &[&str]) -> Result<()> {
-    wait::settled(&format!("the status to say {texts:?}"), SOON, || {
+    wait::settled(&format!("the cluster status to contain {texts:?}"), SOON, || {
         let output = cluster.ctl_output(&["cluster", "status"], b"")?;
         let said = String::from_utf8_lossy(&output.stdout);
         ensure!(!output.status.success() && texts.iter().all(|text| said.contains(text)), "{said}");
@@ -70,18 +70,18 @@ fn empty_schedulers_and_a_new_cluster_leave_containers_and_images_alone() -> Res
         cluster.ctl(&["cluster", "bootstrap", "--force"])?;
         cluster.restart(&task.node)?;
         status_says(cluster, &["leader", &format!("{}: the node belongs to cluster", task.node)])?;
-        wait::settled("the restarted agent to meet the new cluster", SOON, || {
-            ensure!(cluster.log(&task.node)?.contains("and the scheduler to cluster"), "not yet");
+        wait::settled("the restarted agent to contact the new cluster", SOON, || {
+            ensure!(cluster.log(&task.node)?.contains("and the scheduler to cluster"), "cluster mismatch not logged");
             Ok(())
         })?;
 
         restore(cluster, Some("newest"))?;
         cluster.up()?;
         cluster.ctl(&["scale", "workload", "redis", "--replicas", "2", "--wait", "--timeout", "60s"])?;
-        ensure!(cluster.processes_of("redis-0")? == processes, "not the same processes");
+        ensure!(cluster.processes_of("redis-0")? == processes, "the task's processes changed");
         client.goes_on(SOON)?;
         let tally = client.stop();
-        ensure!(tally.errors.is_empty(), "the client: {:?}", tally.errors);
+        ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
     })
 }
@@ -110,22 +110,22 @@ fn an_old_copy_of_the_schedulers_holds_the_cluster_until_an_operator_decides() -
         status_says(cluster, &["ON HOLD", &format!("{target} has seen entry")])?;
         let refusal = cluster.ctl_refused(&["scale", "workload", "redis", "--replicas", "2"], b"")?;
         ensure!(refusal.contains("on hold"), "{refusal}");
-        // Longer than a lease.
+        // Stay on hold for longer than a lease lasts.
         while restored.elapsed() < Duration::from_secs(12) {
-            client.goes_on(Duration::from_secs(2)).context("on hold")?;
-            ensure!(processes()? == before, "not the same processes");
+            client.goes_on(Duration::from_secs(2)).context("client stalled while the cluster was on hold")?;
+            ensure!(processes()? == before, "the tasks' processes changed");
         }
         restore(cluster, Some("newest"))?;
         cluster.up()?;
         cluster.audit()?;
         let tally = client.stop();
-        ensure!(tally.errors.is_empty() && processes()? == before, "the client: {:?}", tally.errors);
+        ensure!(tally.errors.is_empty() && processes()? == before, "processes changed, or client errors: {:?}", tally.errors);
 
         restore(cluster, Some("old"))?;
         status_says(cluster, &["ON HOLD"])?;
-        ensure!(cluster.ctl_refused(&["cluster", "resume"], b"")?.contains("--force"), "no advice");
+        ensure!(cluster.ctl_refused(&["cluster", "resume"], b"")?.contains("--force"), "the error doesn't suggest --force");
         cluster.ctl(&["cluster", "resume", "--force"])?;
-        wait::settled("the nodes to follow the old log", SOON, || {
+        wait::settled("the nodes to converge on the restored Raft log", SOON, || {
             ensure!(
                 cluster.runs_on("redis-0")? == [source.clone()] && cluster.runs_on("newer-0")?.is_empty()
             );

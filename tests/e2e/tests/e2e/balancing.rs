@@ -1,4 +1,4 @@
-//! The balancer on real containers, on nodes whose CPU and memory are really limited.
+//! Load balancing with real containers, on nodes with enforced CPU and memory limits.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{Action, Point};
@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 const TWO: Size = Size { schedulers: 1, nodes: 2 };
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Burns CPU for five minutes at most, from when the file `/go` exists.
+/// Script that waits for the file `/go`, then burns CPU for up to five minutes.
 const BURN: &str =
     "until [ -e /go ]; do sleep 0.2; done; timeout 300 sh -c 'while :; do :; done'; sleep 9999";
-/// Takes so many MiB at once, and from when `/go` exists so many more, at so many a second.
+/// Script that allocates `first` MiB, waits for the file `/go`, then allocates `more` MiB at `rate` MiB/s.
 const GROW: &str = "
 import os, sys, time
 first, more, rate = map(int, sys.argv[1:])
@@ -27,7 +27,7 @@ for _ in range(more): kept.append(b'x' * (1 << 20)); time.sleep(1 / rate)
 print('grown', flush=True)
 time.sleep(9999)";
 
-/// Applies a workload of one container. `spec` and `template` have further fields.
+/// Applies a single-container workload. `spec` and `template` supply additional manifest fields.
 fn apply(
     cluster: &Cluster,
     name: &str,
@@ -58,14 +58,14 @@ fn go(cluster: &Cluster, task: &str) -> Result<()> {
 }
 
 fn says(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
-    wait::settled(&format!("{arguments:?} to say {expected:?}"), TIMEOUT, || {
+    wait::settled(&format!("{arguments:?} to print {expected:?}"), TIMEOUT, || {
         let said = cluster.ctl(arguments)?;
         ensure!(said.contains(expected), "{said}");
         Ok(())
     })
 }
 
-/// The first successful migration whose reason starts so.
+/// Waits for the first successful migration whose reason starts with `reason`.
 fn migration_for(cluster: &Cluster, reason: &str) -> Result<Migration> {
     wait::until(&format!("a migration for {reason}"), TIMEOUT, || {
         sleep(Duration::from_millis(300));
@@ -83,12 +83,12 @@ fn a_hot_node_is_relieved_and_a_task_at_its_own_limit_causes_nothing() -> Result
         cluster.ctl(&["balancer", "--mode", "auto"])?;
         cluster.ctl(&["cordon", "node-2"])?;
         start(cluster, "limited", burner(&json!({ "limits": { "cpu": "60m" } })))?;
-        // Its limit is above the node's, which cgroup v1 would refuse.
+        // This task's CPU limit exceeds the node's, which cgroup v1 would reject.
         start(cluster, "greedy", burner(&json!({ "requests": { "cpu": "60m" }, "limits": { "cpu": "1" } })))?;
         cluster.ctl(&["uncordon", "node-2"])?;
         go(cluster, "limited-0")?;
         says(cluster, &["top", "tasks"], "at its limit")?;
-        // Followers have the usage from the leader.
+        // Followers get usage metrics from the leader.
         for number in 1..=3 {
             let socket = cluster.layout().socket(Member::scheduler(number));
             let on = |words: &[&str], expected| {
@@ -100,7 +100,7 @@ fn a_hot_node_is_relieved_and_a_task_at_its_own_limit_causes_nothing() -> Result
         go(cluster, "greedy-0")?;
         let began = Instant::now();
         let migration = migration_for(cluster, "CPU: node-1 is at")?;
-        println!("relieved after {:.0?}", began.elapsed());
+        println!("rebalanced after {:.0?}", began.elapsed());
         says(cluster, &["why", &migration.task], "CPU: node-1 is at")?;
         says(cluster, &["describe", "task", &migration.task], "CPU PRESSURE")?;
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
@@ -108,7 +108,8 @@ fn a_hot_node_is_relieved_and_a_task_at_its_own_limit_causes_nothing() -> Result
     })
 }
 
-/// B2: a database within its request, and a task that grows far beyond its own, on one node.
+/// Starts two tasks on one node: a database that stays within its memory request, and a task that can grow
+/// far beyond its request.
 fn database_and_grower(cluster: &Cluster, mib_per_second: &str) -> Result<()> {
     let python = |arguments: [&str; 3], resources: Value| json!({ "image": "python:3.11", "user": "0", "command": ["python3", "-c", GROW], "args": arguments, "resources": resources });
     cluster.import("python")?;
@@ -127,7 +128,7 @@ fn a_node_that_runs_out_of_memory_migrates_a_task_before_the_kernel_kills() -> R
     with_limits("memory", TWO, ("2", "512Mi"), |cluster| {
         database_and_grower(cluster, "5")?;
         cluster.ctl(&["uncordon", "node-2"])?;
-        // The target needn't unpack the image in a hurry.
+        // Unpack the image on the target in advance, so that the migration doesn't wait for it.
         start(cluster, "warm", json!({ "image": "python:3.11", "command": ["sleep", "9999"] }))?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
         go(cluster, "grow-0")?;
@@ -143,7 +144,7 @@ fn the_kernel_kills_the_task_above_its_request_and_the_message_is_true() -> Resu
     with_limits("oom", TWO, ("2", "512Mi"), |cluster| {
         database_and_grower(cluster, "200")?;
         let score = cluster.ctl(&["exec", "grow-0", "--", "cat", "/proc/self/oom_score_adj"])?;
-        ensure!(score.trim() == "969", "a command in the container has the OOM score {score}");
+        ensure!(score.trim() == "969", "unexpected OOM score {score} for an exec process");
         go(cluster, "grow-0")?;
         says(cluster, &["describe", "task", "grow-0"], "its node ran out of memory")?;
         let db = cluster.task("db-0")?;
@@ -164,7 +165,7 @@ fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
         let normal = class("neighbor-0")?;
         let weight = |class: &[String]| class[1].trim().parse::<u64>();
         start(cluster, "unreserved", burner(&json!({})))?;
-        ensure!(weight(&class("unreserved-0")?)? < weight(&normal)?, "no request outweighs a request");
+        ensure!(weight(&class("unreserved-0")?)? < weight(&normal)?, "a task without a CPU request must have a lower weight than one with a request");
         for kills_agent in [true, false] {
             let pause = cluster.failpoint("node-1", Point::SourceFrozen, Action::Pause)?;
             let name = cluster.migrate("frozen-0", "node-2")?;
@@ -177,7 +178,7 @@ fn neighbors_yield_during_a_freeze_and_get_their_weight_back() -> Result<()> {
             drop(pause);
             cluster.up()?;
             cluster.migration_over(&name)?;
-            wait::settled("the weights to be back", TIMEOUT, || {
+            wait::settled("the CPU weights to be restored", TIMEOUT, || {
                 let after = [class("neighbor-0")?, class("frozen-0")?];
                 ensure!(after.iter().all(|one| *one == normal), "{after:?}");
                 Ok(())
@@ -217,16 +218,16 @@ fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
         says(cluster, &["get", "events"], "from 1 to 3 replicas")?;
         cluster.running("web-2")?;
         cluster.ctl(&["local", "add-node"])?;
-        ensure!(migration_for(cluster, "spread:")?.target == "node-3", "the new node got no work");
+        ensure!(migration_for(cluster, "spread:")?.target == "node-3", "no task was migrated to the new node");
 
-        // The agents give a new leader the history back, also that of a task that has migrated.
+        // The agents resend the usage history to a new leader, including that of migrated tasks.
         cluster.ctl(&["taint", "node", &cluster.task("web-0")?.node, "gpu"])?;
         let migration = migration_for(cluster, "placement rule")?;
         sleep(Duration::from_secs(15));
         let leader = cluster.leader()?;
         cluster.kill(&leader)?;
         cluster.leader_after(&leader)?;
-        let node = wait::until("usage", TIMEOUT, || {
+        let node = wait::until("usage metrics on the new leader", TIMEOUT, || {
             Ok(Some(cluster.ctl(&["why", &migration.target])?).filter(|said| said.contains("web-0 (")))
         })?;
         println!("{node}");
@@ -236,7 +237,8 @@ fn campaign_of_rules_capacity_autoscaling_and_a_new_leader() -> Result<()> {
     })
 }
 
-/// Taints go round the nodes, and the balancer has to keep up, while Redis counts and SQLite checks itself.
+/// Taints each node in turn to force automatic migrations, while clients increment Redis counters and SQLite
+/// checks its own integrity.
 #[test]
 #[ignore = "takes minutes"]
 fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
@@ -298,17 +300,17 @@ fn campaign_of_hundreds_of_automatic_migrations() -> Result<()> {
     })
 }
 
-/// Waits until two rounds of the balancer have started nothing. Returns how many migrations there have been.
+/// Waits until the balancer has started no migration for two rounds. Returns the total number of migrations.
 fn at_rest(cluster: &Cluster) -> Result<u32> {
     let look = || {
         let all = cluster.migrations()?;
         let last = all
             .last()
             .map_or(Ok(0), |last| last.name.trim_start_matches("m-").parse())
-            .context("a number")?;
+            .context("invalid migration number")?;
         anyhow::Ok(all.iter().all(Migration::is_over).then_some(last))
     };
-    wait::until("the balancer to rest", 3 * TIMEOUT, || {
+    wait::until("the balancer to become idle", 3 * TIMEOUT, || {
         let before = look()?;
         sleep(Duration::from_secs(5));
         Ok(look()?.filter(|now| before == Some(*now)))

@@ -1,4 +1,4 @@
-//! Neither tasks nor images take all of a node.
+//! Disk limits: tasks can't exhaust a node's disk, and full or frozen volumes are handled.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::{Full, THICK_VOLUMES};
@@ -22,9 +22,9 @@ fn a_node_keeps_room_for_itself() -> Result<()> {
         ] {
             writer_is_ended(cluster, script).context(script)?;
         }
-        ensure!(cluster.running("calm-0")?.restarts == 0, "another task was ended");
+        ensure!(cluster.running("calm-0")?.restarts == 0, "an unrelated task was killed");
 
-        let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
+        let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
         cluster.moved("calm-0", &away)?;
         cluster.ctl(&[
             "exec",
@@ -34,12 +34,13 @@ fn a_node_keeps_room_for_itself() -> Result<()> {
             "-c",
             "dd if=/dev/urandom of=/file bs=1024 count=2048",
         ])?;
-        // Too little is free beyond the reserve for the file. With none, the scheduler would refuse the node for disk pressure.
+        // Leave too little space above the reserve for the file. With no space at all, the scheduler would
+        // reject the node for disk pressure.
         let disk = rustix::fs::statvfs(cluster.data_dir(&home)?)?;
         let reserve_kib = disk.f_bavail * disk.f_frsize / 1024 - 1024;
         let limits = format!("[limits]\ndisk_reserve = \"{reserve_kib}Ki\"\ncontainer_files = \"1Mi\"\n");
         cluster.configure(&home, &limits)?;
-        wait::settled("the move to be refused", SOON, || {
+        wait::settled("the migration to be rejected", SOON, || {
             let said = format!("{:?}", cluster.moved("calm-0", &home));
             ensure!(said.contains("of disk") && said.contains("disk_reserve"), "{said}");
             ensure!(said.contains("the target allows 1 MiB"), "{said}");
@@ -58,7 +59,7 @@ fn a_thick_volume_takes_writes_while_its_disk_is_full() -> Result<()> {
             "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file && sync -f /data";
         for _node in 0..2 {
             let disk = cluster.data_dir(&cluster.running("db-0")?.node)?;
-            // The second time shows that the blocks of a deleted file weren't given back.
+            // The second write shows that the deleted file's blocks stayed allocated to the volume.
             for _time in 0..2 {
                 let _full = Full::of(&disk)?;
                 cluster.ctl(&["exec", "db-0", "--", "sh", "-c", write])?;
@@ -69,7 +70,7 @@ fn a_thick_volume_takes_writes_while_its_disk_is_full() -> Result<()> {
     })
 }
 
-/// The check at the end of each test would find the volume's loop device.
+/// If teardown left the frozen volume's loop device behind, the leak check after the test would fail.
 #[test]
 fn a_frozen_volume_goes_with_its_cluster() -> Result<()> {
     with("icy", Size { schedulers: 1, nodes: 1 }, |cluster| {
@@ -86,15 +87,16 @@ fn with_volume() -> String {
     shell("db", 1, "exec sleep 9999").replace("resources:", volume)
 }
 
-/// The task moves first, because the shim of a restored container has its files mounted.
+/// Checks that a task running `script` is killed for exceeding its disk limit, and that its space is freed.
+/// The task is migrated first, because the shim of a restored container has the container's files mounted.
 fn writer_is_ended(cluster: &Cluster, script: &str) -> Result<()> {
     let manifest = shell("greedy", 1, &format!("until [ -e /go ]; do sleep 0.1; done; {script}; sleep 9999"));
-    // These disks are in memory.
+    // The test disks are memory-backed, so raise the memory limit.
     cluster.apply(&manifest.replace("restart: {", "restart: { mode: never,").replace("64Mi", "256Mi"))?;
     cluster.running("greedy-0")?;
     cluster.ctl(&["migrate", "greedy-0", "--wait"])?;
     let _ended = cluster.ctl(&["exec", "greedy-0", "touch", "/go"]);
-    wait::settled("the task to be ended, and its room to be free", SOON, || {
+    wait::settled("the task to be killed and its disk space to be freed", SOON, || {
         let task = cluster.task("greedy-0")?;
         ensure!(task.message.contains("outside of its volumes, and its node allows 64 MiB"), "{task:?}");
         let disk = rustix::fs::statvfs(cluster.data_dir(&task.node)?)?;

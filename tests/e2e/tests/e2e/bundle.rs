@@ -1,4 +1,4 @@
-//! What a user sends to somebody who helps: everything of a cluster that isn't well, and no secret.
+//! Support bundles (`clusterctl debug bundle`) capture the state of a degraded cluster and redact secrets.
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(30);
 const SECRET: &str = "e2e-password-9f3b";
-/// Its log has the secret, and so has its command line.
+/// Script that leaks the secret in both its log and its command line.
 const TELLS: &str = "while true; do echo token is $TOKEN; echo e2e-password-9f3b >&2; sleep 0.2; done";
 
 #[test]
@@ -28,19 +28,19 @@ fn a_bundle_has_everything_of_a_cluster_that_is_not_well_and_no_secret() -> Resu
         let path = archive.to_string_lossy().into_owned();
         let said = cluster.ctl(&["debug", "bundle", "-o", &path])?;
         ensure!(said.starts_with(&format!("wrote {path} (")), "{said:?}");
-        ensure!(std::fs::metadata(&archive)?.permissions().mode() & 0o777 == 0o600, "others may read it");
+        ensure!(std::fs::metadata(&archive)?.permissions().mode() & 0o777 == 0o600, "the bundle's mode must be 0600");
         let files = unpack(&archive, dir.path())?;
         no_secret(&files)?;
         everything(&files, &dead)?;
         let refused = cluster.ctl_refused(&["debug", "bundle", "-o", &path], b"")?;
         ensure!(refused.contains("exists already"), "{refused:?}");
         cluster.up()?;
-        // The audit wants every task to run.
+        // The final cluster audit requires every task to be running.
         cluster.ctl(&["delete", "workload", "fails", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
-/// One task that tells its secret and has moved, one that fails.
+/// Starts and migrates a task that logs its secret, and starts a task that fails.
 fn begin(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     let env = format!("        env: [{{ name: TOKEN, value: {SECRET} }}]\n        resources:");
@@ -49,7 +49,7 @@ fn begin(cluster: &Cluster) -> Result<()> {
     let source = cluster.running("tells-0")?.node;
     let target = cluster.node_names().into_iter().find(|node| *node != source).context("nodes")?;
     cluster.moved("tells-0", &target)?;
-    wait::settled("its log, and the other's end", SOON, || {
+    wait::settled("the secret to be logged and fails-0 to exit", SOON, || {
         let log = cluster.ctl(&["logs", "tells-0"])?;
         ensure!(log.contains(SECRET), "{log:?}");
         let other = cluster.task("fails-0")?;
@@ -58,10 +58,10 @@ fn begin(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// The files below the archive's one directory, by their names there.
+/// Extracts the archive and returns its files, keyed by their paths relative to its top-level directory.
 fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let status =
-        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(to).status().context("run tar")?;
+        Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(to).status().context("failed to run tar")?;
     ensure!(status.success(), "tar: {status}");
     let top = to.join("case");
     let mut files = BTreeMap::new();
@@ -100,19 +100,19 @@ fn everything(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
         ensure!(items == count, "{items} {list}");
     }
     ensure!(json("events.json")?["items"].as_array().is_some_and(|events| !events.is_empty()), "no events");
-    ensure!(text("workloads.json")?.contains("TOKEN"), "the variable's name is gone");
-    ensure!(json("version.json")?["server"].is_string(), "no server's version");
+    ensure!(text("workloads.json")?.contains("TOKEN"), "the environment variable's name is missing");
+    ensure!(json("version.json")?["server"].is_string(), "the server version is missing");
     let status = json("status.json")?;
     let schedulers = status["schedulers"].as_array().context("no schedulers")?;
     let gone = schedulers.iter().filter(|scheduler| scheduler["reachable"] == false);
     let gone: Vec<_> = gone.map(|scheduler| format!("scheduler-{}", scheduler["id"])).collect();
-    ensure!(gone == [dead], "{gone:?} are gone");
+    ensure!(gone == [dead], "unexpected unreachable schedulers: {gone:?}");
     ensure!(text("describe/task-fails-0.txt")?.contains("code 3"), "{}", text("describe/task-fails-0.txt")?);
     let log = text("logs/tells-0.log")?;
     ensure!(log.contains("stdout token is <redacted>") && log.contains("stderr <redacted>"), "{log:?}");
     ensure!(text("logs/fails-0.log")?.contains("here"), "{:?}", text("logs/fails-0.log")?);
     for daemon in ["scheduler-1", "scheduler-2", "scheduler-3", "node-1", "node-2", "node-3"] {
-        ensure!(!text(&format!("daemons/{daemon}.log"))?.is_empty(), "{daemon} said nothing");
+        ensure!(!text(&format!("daemons/{daemon}.log"))?.is_empty(), "the log of {daemon} is empty");
     }
     ensure!(!files.contains_key("errors.txt"), "{}", text("errors.txt")?);
     Ok(())

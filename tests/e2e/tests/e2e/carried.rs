@@ -1,4 +1,4 @@
-//! What moves with a container: every byte of its memory and files, every socket, every connection.
+//! Migration preserves a container's memory, files, sockets and connections.
 
 use crate::THREE;
 use crate::migration::expect;
@@ -12,10 +12,11 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(30);
-/// What is carried has to be right however slow the machine is, also if the task has to stand still for longer.
+/// Migration policy that forces completion on timeout: a slow machine lengthens the freeze instead of failing
+/// the test.
 const POLICY: &str = "{ timeout: 30s, onTimeout: force }";
 
-/// The nodes in the order a task visits them: where it is, the next, and the one its clients are on.
+/// Returns the task's current node, the migration target, and the node that its clients run on.
 fn route(cluster: &Cluster, task: &str) -> Result<[String; 3]> {
     let home = cluster.running(task)?.node;
     let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
@@ -23,13 +24,13 @@ fn route(cluster: &Cluster, task: &str) -> Result<[String; 3]> {
     Ok([home, away, watcher])
 }
 
-/// Moves it, and looks at everything it has.
+/// Migrates the task, verifies all its state, and waits until it writes again.
 fn moved(cluster: &Cluster, client: &mut Load, task: &str, target: &str) -> Result<()> {
     let before = client.writes()?;
     cluster.moved(task, target)?;
-    client.check().with_context(|| format!("after the move to {target}"))?;
-    wait::settled("it to go on writing", PATIENT, || {
-        ensure!(client.writes()? > before, "no page written since");
+    client.check().with_context(|| format!("state check failed after migrating to {target}"))?;
+    wait::settled("the task to resume writing", PATIENT, || {
+        ensure!(client.writes()? > before, "no page written since the migration started");
         Ok(())
     })
 }
@@ -48,16 +49,16 @@ fn memory_files_and_sockets_are_right_after_three_moves() -> Result<()> {
         for target in [&away, &home, &away] {
             moved(cluster, &mut client, "load-0", target)?;
             counting.goes_on(PATIENT)?;
-            ensure!(cluster.task("load-0")?.restarts == 0, "it was restarted");
+            ensure!(cluster.task("load-0")?.restarts == 0, "the task was restarted");
             cluster.audit()?;
         }
         let tally = counting.stop();
-        ensure!(tally.errors.is_empty() && tally.last == tally.requests, "the counter: {tally:?}");
+        ensure!(tally.errors.is_empty() && tally.last == tally.requests, "client errors or wrong count: {tally:?}");
         Ok(())
     })
 }
 
-/// Echoes over TCP and UDP, from another node.
+/// TCP and UDP echo clients that run on another node than the task.
 struct Echoes {
     lines: TcpStream,
     datagrams: UdpSocket,
@@ -70,14 +71,15 @@ impl Echoes {
         Ok(Echoes { lines, datagrams: cluster.datagrams(to, from)? })
     }
 
-    /// Every byte sent comes back, in order; a datagram comes back if it is sent often enough.
+    /// Checks that the TCP stream is echoed completely and in order, and that a datagram is echoed, retrying
+    /// if it is lost.
     fn come_back(&mut self, text: &str) -> Result<()> {
         let bytes = text.repeat(50_000 / text.len()).into_bytes();
-        self.lines.write_all(&bytes).context("send")?;
+        self.lines.write_all(&bytes).context("failed to send")?;
         let mut back = vec![0; bytes.len()];
-        self.lines.read_exact(&mut back).context("receive")?;
-        ensure!(back == bytes, "other bytes came back");
-        wait::until("a datagram to come back", PATIENT, || {
+        self.lines.read_exact(&mut back).context("failed to receive the echo")?;
+        ensure!(back == bytes, "the echo differs from the bytes sent");
+        wait::until("a datagram to be echoed", PATIENT, || {
             self.datagrams.send(text.as_bytes())?;
             let mut back = [0; 64];
             let length = self.datagrams.recv(&mut back)?;
@@ -95,10 +97,10 @@ fn connections_survive_under_way() -> Result<()> {
         let mut client = cluster.load("load-0", &watcher)?;
         let mut echoes = Echoes::begin(cluster, "load-0", &watcher)?;
         echoes.come_back("before")?;
-        // Bytes that nobody has read are in both directions' queues when it is frozen.
+        // Leave unread data in the socket queues of both directions when the task is frozen.
         let mut unread = cluster.connected("load-0", ECHO_LINES, &watcher)?;
         let sent: Vec<u8> = (0..300_000_u32).map(|n| n.to_le_bytes()[0]).collect();
-        unread.write_all(&sent).context("fill the queues")?;
+        unread.write_all(&sent).context("failed to fill the socket queues")?;
         cluster.moved("load-0", &away)?;
         client.check()?;
         echoes.come_back("after one move")?;
@@ -106,8 +108,8 @@ fn connections_survive_under_way() -> Result<()> {
         echoes.come_back("after two moves")?;
         client.check()?;
         let mut back = vec![0; sent.len()];
-        unread.read_exact(&mut back).context("what was in the queues")?;
-        ensure!(back == sent, "not what was in the queues");
+        unread.read_exact(&mut back).context("failed to read the queued data")?;
+        ensure!(back == sent, "the queued data differs from the bytes sent");
         Ok(())
     })
 }
@@ -122,7 +124,7 @@ fn clients_that_come_and_go_see_no_reset() -> Result<()> {
         for target in [&away, &home, &away, &home] {
             let before = dialling.calls();
             cluster.moved("load-0", target)?;
-            wait::settled("the clients to go on", PATIENT, || {
+            wait::settled("the clients to make progress", PATIENT, || {
                 ensure!(dialling.calls() > before + 100, "{} calls", dialling.calls() - before);
                 Ok(())
             })?;
@@ -145,23 +147,23 @@ fn connections_that_nobody_accepts_are_named_and_kept() -> Result<()> {
         let migration = cluster.migration_over(&cluster.migrate("load-0", &away)?)?;
         ensure!(migration.phase == "aborted", "{}", migration.phase);
         let says = "doesn't accept the 3 connections";
-        ensure!(migration.failure.contains(says), "{:?} doesn't say {says:?}", migration.failure);
+        ensure!(migration.failure.contains(says), "{:?} doesn't contain {says:?}", migration.failure);
         client.check()?;
-        ensure!(client.ask("accept")? == "3", "they aren't all there");
+        ensure!(client.ask("accept")? == "3", "connections were lost from the accept queue");
         moved_with(cluster, &mut client, &waiting, &away)
     })
 }
 
-/// The connections, accepted and silent, are open after a move.
+/// Migrates the task and checks that its accepted but idle connections stay open.
 fn moved_with(cluster: &Cluster, client: &mut Load, silent: &[TcpStream], target: &str) -> Result<()> {
     cluster.moved("load-0", target)?;
     client.check()?;
     for mut stream in silent {
-        stream.write_all(b"still there").context("on a silent connection")?;
+        stream.write_all(b"still there").context("failed to write to an idle connection")?;
         stream.set_nonblocking(true)?;
         let read = stream.read(&mut [0]);
         let open = read.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
-        ensure!(open, "a silent connection: {read:?}");
+        ensure!(open, "unexpected read on an idle connection: {read:?}");
     }
     Ok(())
 }
@@ -178,11 +180,11 @@ fn two_tasks_that_talk_to_each_other_both_move() -> Result<()> {
             let said = client.ask(&format!("talk {}:{ECHO_LINES}", peer.ip))?;
             ensure!(said == "ok", "{said}");
         }
-        // One after the other, then both at once.
+        // Migrate the tasks one at a time, then both concurrently.
         for (task, avoid) in [(&one, &other), (&other, &one)] {
             let target = elsewhere(cluster, &task.name, &avoid.node)?;
             cluster.moved(&task.name, &target)?;
-            clients.iter_mut().try_for_each(Load::check).with_context(|| format!("{} moved", task.name))?;
+            clients.iter_mut().try_for_each(Load::check).with_context(|| format!("state check failed after migrating {}", task.name))?;
         }
         let names: Vec<String> = ["load-0", "load-1"]
             .into_iter()
@@ -192,19 +194,20 @@ fn two_tasks_that_talk_to_each_other_both_move() -> Result<()> {
             let migration = cluster.migration_over(&name)?;
             ensure!(migration.phase == "cleaned", "{name}: {}", migration.failure);
         }
-        clients.iter_mut().try_for_each(Load::check).context("both moved")
+        clients.iter_mut().try_for_each(Load::check).context("state check failed after migrating both tasks")
     })
 }
 
-/// A node where the task isn't, and preferably another than the one to avoid.
+/// Returns a node other than the task's current one, and other than `avoid` if possible.
 fn elsewhere(cluster: &Cluster, task: &str, avoid: &str) -> Result<String> {
     let home = cluster.task(task)?.node;
     let mut others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
     others.sort_by_key(|node| node == avoid);
-    others.into_iter().next().context("a second node")
+    others.into_iter().next().context("no second node")
 }
 
-/// A container's init can choose its own root, and with it what is at `/dev/shm`. (It has nothing open that isn't there.)
+/// A container's init can chroot and so control what `/dev/shm` resolves to. Migration must abort instead of
+/// copying host files. (The task has no files open outside its new root.)
 #[test]
 fn nothing_of_the_machine_is_taken_for_a_tasks_own() -> Result<()> {
     with("changed-root", THREE, |cluster| {
@@ -213,13 +216,13 @@ fn nothing_of_the_machine_is_taken_for_a_tasks_own() -> Result<()> {
             exec chroot /jail /busybox sh -c 'echo inside; while /busybox sleep 1; do :; done' <&-";
         cluster.apply(&shell("jailed", 1, script))?;
         let [_, away, _] = route(cluster, "jailed-0")?;
-        wait::until("its new root", PATIENT, || {
+        wait::until("the task to chroot", PATIENT, || {
             Ok(cluster.ctl(&["logs", "jailed-0"])?.contains("inside").then_some(()))
         })?;
         let migration = cluster.migration_over(&cluster.migrate("jailed-0", &away)?)?;
         expect(&migration, "aborted")?;
         ensure!(migration.failure.contains("has changed its root to /jail"), "{}", migration.failure);
-        ensure!(cluster.running("jailed-0")?.restarts == 0, "it was restarted");
+        ensure!(cluster.running("jailed-0")?.restarts == 0, "the task was restarted");
         cluster.audit()
     })
 }

@@ -1,4 +1,4 @@
-//! A task goes back to a checkpoint, goes on from one elsewhere, or becomes two.
+//! Checkpoints: rolling a task back, resuming it on another node, and cloning it.
 
 use crate::THREE;
 use anyhow::{Context, Result, ensure};
@@ -11,11 +11,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(40);
-/// From a node's loss until its tasks run elsewhere.
+/// Maximum time from the loss of a node until its tasks run on another node.
 const FAILOVER: Duration = Duration::from_secs(60);
 const REDIS: u16 = 6379;
 
-/// What it counts is in its memory, in its root and in a volume.
+/// Script that keeps a counter in memory, in its root file system and in a volume.
 const COUNT: &str = "n=0; trap 'exit 1' TERM; \
     while true; do n=$((n+1)); echo $n >/new; mv /new /n; echo $n >/data/new; mv /data/new /data/n; sleep 0.05; done";
 
@@ -24,7 +24,7 @@ fn counter() -> String {
     shell("counter", 1, COUNT).replace("        resources:", volume)
 }
 
-/// What the counter has written to both places.
+/// Returns the counter's values in the root file system and in the volume.
 fn counted(cluster: &Cluster) -> Result<(u64, u64)> {
     let read = |path| -> Result<u64> {
         let text = cluster.ctl(&["exec", "counter-0", "--", "cat", path])?;
@@ -41,12 +41,12 @@ fn counts_beyond(cluster: &Cluster, least: u64) -> Result<u64> {
     })
 }
 
-/// Asks Redis, from a node, over a connection of its own.
+/// Sends a Redis command from the node `from` over a new connection, and returns the reply.
 fn ask(cluster: &Cluster, task: &str, from: &str, command: &str) -> Result<String> {
     let mut stream = cluster.connected(task, REDIS, from)?;
     stream.write_all(format!("{command}\r\n").as_bytes())?;
     let mut lines = BufReader::new(stream).lines();
-    let first = lines.next().context("no answer")??;
+    let first = lines.next().context("no reply from Redis")??;
     match first.starts_with('$') {
         true => Ok(lines.next().context("no value")??),
         false => Ok(first),
@@ -59,9 +59,9 @@ fn ready(cluster: &Cluster, name: &str) -> Result<Checkpoint> {
     Ok(checkpoint)
 }
 
-/// Waits until another node has the file, too.
+/// Waits until at least two nodes hold the checkpoint's file.
 fn is_kept_twice(cluster: &Cluster, name: &str) -> Result<()> {
-    wait::settled("a second node to have the file", PATIENT, || {
+    wait::settled("the checkpoint to be replicated to a second node", PATIENT, || {
         let holders = ready(cluster, name)?.holders;
         ensure!(holders.len() >= 2, "{holders:?}");
         Ok(())
@@ -85,7 +85,7 @@ fn a_task_goes_back_with_memory_and_files() -> Result<()> {
             ensure!(described.contains(part), "{part:?} isn't in {described}");
         }
         let later = counts_beyond(cluster, at_most + 100)?;
-        ensure!(cluster.task("counter-0")?.epoch == before.epoch, "it was restarted");
+        ensure!(cluster.task("counter-0")?.epoch == before.epoch, "the task was restarted");
         cluster.ctl(&["checkpoint", "restore", "early", "--wait"])?;
         let after = cluster.running("counter-0")?;
         let (own, volume) = counted(cluster)?;
@@ -93,11 +93,11 @@ fn a_task_goes_back_with_memory_and_files() -> Result<()> {
             own >= at_least && own < later,
             "{at_least} to {at_most} at the checkpoint, {later} later, now {own}"
         );
-        ensure!(volume.abs_diff(own) <= 40, "{own} in its root, {volume} in its volume");
+        ensure!(volume.abs_diff(own) <= 40, "the count is {own} in the root file system but {volume} in the volume");
         ensure!(after.epoch > before.epoch && after.ip == before.ip && after.restarts == 0, "{after:?}");
         counts_beyond(cluster, own)?;
         cluster.audit()?;
-        // It moves as any other.
+        // A restored task can be migrated like any other.
         let target = cluster.node_names().into_iter().find(|node| *node != after.node).context("nodes")?;
         cluster.moved("counter-0", &target)?;
         cluster.ctl(&["checkpoint", "delete", "early"])?;
@@ -122,13 +122,13 @@ fn connections_go_on_at_a_checkpoint_and_are_closed_when_it_is_restored() -> Res
         let mut open = cluster.connected("redis-0", REDIS, &watcher)?;
         cluster.ctl(&["checkpoint", "restore", "one", "--wait"])?;
         cluster.running("redis-0")?;
-        ensure!(ask(cluster, "redis-0", &watcher, "GET key")? == "before", "it isn't what it was");
-        // The other end hears that its connection is no more.
+        ensure!(ask(cluster, "redis-0", &watcher, "GET key")? == "before", "the key doesn't have its checkpointed value");
+        // The client sees that its connection is closed.
         let said = open.write_all(b"PING\r\n").and_then(|()| {
             let mut line = String::new();
             BufReader::new(&open).read_line(&mut line).map(|read| read > 0)
         });
-        ensure!(!matches!(said, Ok(true)), "an answer on a connection that the task has never had");
+        ensure!(!matches!(said, Ok(true)), "got a reply on a connection that was opened after the checkpoint");
         Ok(())
     })
 }
@@ -142,7 +142,7 @@ fn a_task_that_was_stopped_goes_on_elsewhere() -> Result<()> {
         let watcher = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         ask(cluster, "redis-0", &watcher, "SET key kept")?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "sleep"])?;
-        wait::settled("it to be stopped", PATIENT, || {
+        wait::settled("the task to be suspended", PATIENT, || {
             let task = cluster.task("redis-0")?;
             ensure!(task.phase == "stopped" && task.suspended == "sleep", "{task:?}");
             Ok(())
@@ -152,9 +152,9 @@ fn a_task_that_was_stopped_goes_on_elsewhere() -> Result<()> {
         cluster.ctl(&["cordon", &home])?;
         cluster.ctl(&["checkpoint", "restore", "sleep", "--wait"])?;
         let after = cluster.task("redis-0")?;
-        ensure!(after.phase == "running" && after.suspended.is_empty(), "it doesn't run: {after:?}");
-        ensure!(after.node != home, "it runs on the cordoned node");
-        ensure!(ask(cluster, "redis-0", &watcher, "GET key")? == "kept", "it isn't what it was");
+        ensure!(after.phase == "running" && after.suspended.is_empty(), "the task isn't running: {after:?}");
+        ensure!(after.node != home, "the task runs on the cordoned node");
+        ensure!(ask(cluster, "redis-0", &watcher, "GET key")? == "kept", "the key doesn't have its checkpointed value");
         cluster.ctl(&["uncordon", &home])?;
         Ok(())
     })
@@ -164,7 +164,7 @@ fn a_task_that_was_stopped_goes_on_elsewhere() -> Result<()> {
 fn increments_build_on_each_other_and_travel_as_one_file() -> Result<()> {
     with("increments", THREE, |cluster| {
         cluster.import_load()?;
-        // What it writes while it is copied is in a checkpoint, too: little, however long that takes.
+        // Writes during pre-copy end up in the checkpoint too. Keep them small, however long the copy takes.
         let arguments = ["--mib=64", "--hot-mib=2", "--rate=1", "--files=/var/load", "--file-kib=4"];
         cluster.apply(&load("load", 1, &arguments, 256, "{ timeout: 60s }"))?;
         let home = cluster.running("load-0")?.node;
@@ -180,23 +180,23 @@ fn increments_build_on_each_other_and_travel_as_one_file() -> Result<()> {
             |name: &str| -> Result<u64> { Ok(ready(cluster, name)?.file.context("no file")?.size_bytes) };
         let (full, less) = (bytes("first")?, bytes("second")?);
         ensure!(less < full / 3, "{less} of {full} bytes");
-        // Nobody sees it any more, but the second needs it.
+        // A deleted base checkpoint is no longer listed, but the incremental one still needs its data.
         cluster.ctl(&["checkpoint", "delete", "first"])?;
-        ensure!(cluster.checkpoint("first").is_err(), "it is listed");
+        ensure!(cluster.checkpoint("first").is_err(), "the deleted checkpoint is still listed");
         let file = cluster.dir().join("exported.dray");
         cluster.ctl(&["checkpoint", "export", "second", "-o", &file.to_string_lossy()])?;
         cluster.ctl(&["checkpoint", "restore", "second", "--wait"])?;
         cluster.running("load-0")?;
-        cluster.load("load-0", &watcher)?.check().context("after going back")?;
+        cluster.load("load-0", &watcher)?.check().context("state check failed after the rollback")?;
         cluster.ctl(&["checkpoint", "import", &file.to_string_lossy(), "--name", "third"])?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "third", "--as", "twin"])?;
         let (one, twin) = (cluster.running("load-0")?, cluster.running("twin-0")?);
-        ensure!(one.ip != twin.ip, "they have one address");
-        cluster.load("twin-0", &watcher)?.check().context("the twin")?;
-        cluster.load("load-0", &watcher)?.check().context("the first, beside its twin")?;
+        ensure!(one.ip != twin.ip, "the clone has the original's IP address");
+        cluster.load("twin-0", &watcher)?.check().context("state check of the clone failed")?;
+        cluster.load("load-0", &watcher)?.check().context("state check of the original failed after cloning")?;
         let target = cluster.node_names().into_iter().find(|node| *node != twin.node).context("nodes")?;
         cluster.moved("twin-0", &target)?;
-        cluster.load("twin-0", &watcher)?.check().context("the twin, moved")?;
+        cluster.load("twin-0", &watcher)?.check().context("state check of the clone failed after migration")?;
         let damaged = std::fs::read(&file)?;
         std::fs::write(&file, &damaged[..damaged.len() / 2])?;
         let refused =
@@ -219,13 +219,13 @@ fn a_task_of_a_lost_node_comes_back_from_its_last_checkpoint() -> Result<()> {
         ask(cluster, "redis-0", &watcher, "SET key late")?;
         is_kept_twice(cluster, "safe")?;
         cluster.power_off(&home)?;
-        wait::settled("it to run on another node", FAILOVER, || {
+        wait::settled("the task to run on another node", FAILOVER, || {
             let task = cluster.task("redis-0")?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
         let node = cluster.task("redis-0")?.node;
-        ensure!(ask(cluster, "redis-0", &node, "GET key")? == "early", "it began anew");
+        ensure!(ask(cluster, "redis-0", &node, "GET key")? == "early", "the task wasn't restored from the checkpoint");
         cluster.up()
     })
 }
@@ -237,7 +237,7 @@ fn a_policy_takes_them_and_keeps_the_newest() -> Result<()> {
         cluster.apply(&format!("{}  checkpoint: {{ interval: 2s, keep: 2 }}\n", counter()))?;
         cluster.running("counter-0")?;
         let mut seen = std::collections::BTreeSet::new();
-        wait::settled("five to have been taken", FAILOVER, || {
+        wait::settled("five checkpoints to be taken", FAILOVER, || {
             let ready = cluster.checkpoints()?.into_iter().filter(|checkpoint| checkpoint.phase == "ready");
             seen.extend(ready.map(|checkpoint| checkpoint.name));
             ensure!(seen.len() >= 5, "{seen:?}");
@@ -246,10 +246,10 @@ fn a_policy_takes_them_and_keeps_the_newest() -> Result<()> {
         let kept = cluster.checkpoints()?;
         ensure!(kept.iter().filter(|c| c.phase == "ready").count() <= 3, "{kept:?}");
         ensure!(kept.iter().all(|c| c.reason == "policy" && c.phase != "failed"), "{kept:?}");
-        // No more of them, so that nothing is under way at the end.
+        // Remove the policy, so that no checkpoint is in progress when the test ends.
         cluster.apply(&counter())?;
-        wait::settled("the last to be taken", PATIENT, || {
-            ensure!(cluster.checkpoints()?.iter().all(|c| c.phase == "ready"), "one is being taken");
+        wait::settled("the last checkpoint to finish", PATIENT, || {
+            ensure!(cluster.checkpoints()?.iter().all(|c| c.phase == "ready"), "a checkpoint is in progress");
             Ok(())
         })
     })
@@ -272,19 +272,19 @@ fn a_checkpoint_that_fails_leaves_the_task_as_it_was() -> Result<()> {
             let refused = cluster.ctl_refused(&arguments, b"")?;
             ensure!(refused.contains("failpoint"), "{name}: {refused}");
             failpoint.reached()?;
-            ensure!(cluster.checkpoint(name)?.phase == "failed", "{name} isn't failed");
+            ensure!(cluster.checkpoint(name)?.phase == "failed", "checkpoint {name} didn't fail");
             counts_beyond(cluster, count)?;
         }
-        // The agent is killed when the file is as good as there.
+        // Kill the agent when the checkpoint file is almost complete.
         let pause = cluster.failpoint(&before.node, Point::CheckpointWritten, Action::Pause)?;
         cluster.ctl(&["checkpoint", "create", "counter-0", "--name", "killed", "--no-wait"])?;
         pause.reached()?;
         cluster.kill(&before.node)?;
         drop(pause);
         cluster.up()?;
-        wait::settled("it to be ready or failed", PATIENT, || {
+        wait::settled("the checkpoint to be ready or failed", PATIENT, || {
             let checkpoint = cluster.checkpoint("killed")?;
-            ensure!(checkpoint.phase != "taking", "it is being taken");
+            ensure!(checkpoint.phase != "taking", "the checkpoint is in progress");
             Ok(())
         })?;
         if !cluster.task("counter-0")?.suspended.is_empty() {
@@ -304,7 +304,7 @@ fn a_restore_that_fails_is_tried_again_and_never_begins_anew() -> Result<()> {
         cluster.apply(&counter())?;
         let before = cluster.running("counter-0")?;
         let count = counts_beyond(cluster, 30)?;
-        // One that begins anew doesn't have it.
+        // A task that started from its image wouldn't have this marker file.
         cluster.ctl(&["exec", "counter-0", "--", "touch", "/kept"])?;
         cluster.ctl(&["checkpoint", "create", "counter-0", "--name", "good", "--leave-running"])?;
         is_kept_twice(cluster, "good")?;
@@ -313,15 +313,15 @@ fn a_restore_that_fails_is_tried_again_and_never_begins_anew() -> Result<()> {
         }
         let goes_on = || -> Result<()> {
             cluster.running("counter-0")?;
-            cluster.ctl(&["exec", "counter-0", "--", "ls", "/kept"]).context("it began anew")?;
-            ensure!(counted(cluster)?.0 >= count, "it has forgotten what it counted");
+            cluster.ctl(&["exec", "counter-0", "--", "ls", "/kept"]).context("the task started from its image")?;
+            ensure!(counted(cluster)?.0 >= count, "the task lost its count");
             Ok(())
         };
         let failpoint = cluster.failpoint(&before.node, Point::CheckpointRestored, Action::Fail)?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "good"])?;
         failpoint.reached()?;
         goes_on()?;
-        // The agent is killed before anything is unpacked, and when it is held.
+        // Kill the agent before anything is unpacked, and again while the restored processes are held.
         for point in [Point::TargetPrepared, Point::CheckpointRestored] {
             let pause = cluster.failpoint(&before.node, point, Action::Pause)?;
             cluster.ctl(&["checkpoint", "restore", "--no-wait", "good"])?;

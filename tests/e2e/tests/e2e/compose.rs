@@ -1,4 +1,5 @@
-//! Twenty Compose projects come up in one cluster, and their services reach each other. `tests/e2e/compose` has their files.
+//! Deploys twenty Compose projects to one cluster and checks connectivity between their services. The project
+//! files are in `tests/e2e/compose`.
 
 use anyhow::{Context, Result, anyhow, ensure};
 use dray_e2e::cluster::{Cluster, Size, repository, with};
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Each project, its published port, and the answer there. `-` stands for something that must not be reached.
+/// Name, published port and expected response of each project. `-` marks a service that must be unreachable.
 const PROJECTS: [(&str, u16, &str); 20] = [
     ("wordpress", 28101, "wordpress(PostgreSQL quill)"),
     ("voting", 28102, "front(vote(PONG) - -)"),
@@ -50,8 +51,8 @@ fn twenty_projects_come_up_and_talk() -> Result<()> {
         for (name, port, answer) in PROJECTS {
             user.hears(port, answer).context(name)?;
         }
-        ensure!(user.ask(28199).is_err(), "a port for localhost is open to the network");
-        ensure!(!user.run("get workloads -o yaml")?.contains("quill"), "a workload shows its password");
+        ensure!(user.ask(28199).is_err(), "a port published on localhost is reachable from the network");
+        ensure!(!user.run("get workloads -o yaml")?.contains("quill"), "a workload exposes its password");
         changes(user)?;
         converted(user)?;
         mistakes(cluster)?;
@@ -66,7 +67,7 @@ fn twenty_projects_come_up_and_talk() -> Result<()> {
     })
 }
 
-/// A project is applied again, built again, given another profile, moved and deleted.
+/// Reapplies, rebuilds, migrates and deletes projects, and enables another profile.
 fn changes(user: &User<'_>) -> Result<()> {
     for name in ["django", "flask", "authelia"] {
         let said = user.run(&format!("apply --no-wait -f {name}"))?;
@@ -83,19 +84,20 @@ fn changes(user: &User<'_>) -> Result<()> {
         user.run(&format!("delete -f {name} --volumes --wait"))?;
     }
     for kind in ["workloads", "secrets"] {
-        ensure!(!user.run(&format!("get {kind}"))?.contains("wordpress"), "{kind} are left");
+        ensure!(!user.run(&format!("get {kind}"))?.contains("wordpress"), "{kind} of a deleted project remain");
     }
     Ok(())
 }
 
-/// `convert` prints what `apply` has applied, and secrets only if it is asked for them.
+/// Checks that `convert` prints the manifests that `apply` applied, and secrets only with `--show-secrets`.
 fn converted(user: &User<'_>) -> Result<()> {
-    ensure!(!user.run("convert -f authelia")?.contains("cookie"), "convert shows a secret");
+    ensure!(!user.run("convert -f authelia")?.contains("cookie"), "convert exposes a secret");
     let manifests = user.run("convert -f authelia --show-secrets")?;
     user.cluster.ctl_with(&["diff", "-f", "-"], manifests.as_bytes()).map(drop)
 }
 
-/// Whoever finds a mistake, the message has the line of the Compose file, and nothing is applied.
+/// Checks that both client-side and server-side errors cite the Compose file's line, and that nothing is
+/// applied.
 fn mistakes(cluster: &Cluster) -> Result<()> {
     for (service, wanted) in [
         ("b: {image: 'app:1', portz: []}", "services.b.portz: unknown key"),
@@ -110,7 +112,8 @@ fn mistakes(cluster: &Cluster) -> Result<()> {
     cluster.ctl_refused(&["get", "workload", "photos-immich-a"], b"").map(drop)
 }
 
-/// A service doesn't start after a failed job. The next `apply` tries the job again.
+/// Checks that a service doesn't start if a job it depends on fails, and that the next `apply` retries the
+/// job.
 fn failed_dependency(cluster: &Cluster) -> Result<()> {
     let file = b"name: twice
 services:
@@ -122,14 +125,14 @@ services:
     cluster.ctl_with(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
 }
 
-/// Somebody in the directory of the projects, whose buildah keeps its images in `scratch`.
+/// Runs `clusterctl` in the projects' directory, with buildah's image storage in `scratch`.
 struct User<'a> {
     cluster: &'a Cluster,
     scratch: &'a Path,
 }
 
 impl User<'_> {
-    /// Makes the images, and what the projects call external.
+    /// Builds the images and creates the resources that the projects declare as `external`.
     fn prepare(&self) -> Result<()> {
         let here = self.scratch.display();
         let storage =
@@ -149,7 +152,7 @@ impl User<'_> {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// The last line of the page at a port of the first node, asked from a machine outside of the cluster.
+    /// Fetches the page at `port` of the first node from outside the cluster, and returns its last line.
     fn ask(&self, port: u16) -> Result<String> {
         let script = format!(
             "exec 3<>/dev/tcp/10.77.0.11/{port} && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && tail -1 <&3"
@@ -160,7 +163,7 @@ impl User<'_> {
     fn hears(&self, port: u16, wanted: &str) -> Result<()> {
         wait::settled(wanted, SOON, || {
             let answer = self.ask(port)?;
-            ensure!(answer.trim() == wanted, "port {port} answers {answer:?}");
+            ensure!(answer.trim() == wanted, "port {port} responded with {answer:?}");
             Ok(())
         })
     }

@@ -1,4 +1,4 @@
-//! What tasks send each other between nodes is encrypted, if the nodes' configuration says so.
+//! WireGuard encryption of task traffic between nodes.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
@@ -8,16 +8,17 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 const SIZE: Size = Size { schedulers: 1, nodes: 2 };
-/// The port would take the nodes' own packets.
+/// A workload that publishes WireGuard's UDP port, which would capture the nodes' own traffic.
 const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, spec: {type: service, template: \
     {containers: [{name: main, image: 'busybox:1', ports: [{port: 51820, publish: 51820, protocol: udp}]}]}}}";
 const SOON: Duration = Duration::from_secs(30);
 
-/// Some containers have no file for the kernel's tunnels.
+/// Script that runs `wireguard-go`. It first creates `/dev/net/tun`, which some containers lack.
 const WIREGUARD: &str = "[ -e /dev/net/tun ] || { mkdir -p /dev/net && mknod /dev/net/tun c 10 200; }
 exec wireguard-go -f dray-wg";
 
-/// Has a node encrypt. Where the kernel has no WireGuard, a program makes the link instead, and the agent uses it.
+/// Enables encryption on a node. If the kernel lacks WireGuard, starts and returns `wireguard-go`, which
+/// creates the link for the agent.
 fn encrypt(cluster: &Cluster, node: &str) -> Result<Option<Child>> {
     let probe = "ip link add probe type wireguard && ip link delete probe";
     let has_wireguard = cluster.ctl(&["local", "exec", node, "sh", "-c", probe]).is_ok();
@@ -30,7 +31,7 @@ fn encrypt(cluster: &Cluster, node: &str) -> Result<Option<Child>> {
 fn wireguard(cluster: &Cluster, node: &str) -> Result<Child> {
     let mut command = cluster.command(&["local", "exec", node, "sh", "-c", WIREGUARD])?;
     let program = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    wait::settled("a link that encrypts", SOON, || {
+    wait::settled("the WireGuard link", SOON, || {
         cluster.ctl(&["local", "exec", node, "wg", "show", "dray-wg"]).map(drop)
     })?;
     Ok(program)
@@ -65,23 +66,23 @@ fn only_encrypted(cluster: &Cluster) -> Result<()> {
     cluster.apply(&shell("shop", 1, serve))?;
     cluster.apply(&shell("cli", 1, "sleep 1000"))?;
     let home = cluster.running("shop-0")?.node;
-    let other = cluster.node_names().into_iter().find(|node| *node != home).context("there is another")?;
+    let other = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
     if cluster.running("cli-0")?.node == home {
         cluster.moved("cli-0", &other)?;
     }
-    ensure!(!reaches(cluster)?, "a node that encrypts takes what isn't encrypted");
+    ensure!(!reaches(cluster)?, "a node with encryption enabled accepted unencrypted traffic");
     let second = encrypt(cluster, "node-2")?;
-    let result = wait::settled("an answer", SOON, || {
+    let result = wait::settled("a response over the encrypted link", SOON, || {
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], PUBLISHES_WIREGUARD.as_bytes())?;
         ensure!(refused.contains("51820") && refused.contains("listens"), "{refused}");
-        ensure!(reaches(cluster)?, "there is none");
+        ensure!(reaches(cluster)?, "no response");
         Ok(())
     });
-    // Moves work as before: what is held for the frozen task comes by the same way.
+    // Migration still works: packets buffered for the frozen task travel over the encrypted link too.
     let result =
         result.and_then(|()| cluster.moved("cli-0", &home)).and_then(|_| cluster.moved("cli-0", &other));
     let answered = result.and_then(|_| reaches(cluster));
     end(second)?;
-    ensure!(answered?, "no answer after a move");
+    ensure!(answered?, "no response after migration");
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Changed memory is found by the best this machine's kernel offers, and then how long a task stands still doesn't depend
-//! on how much memory it has. Also run on a kernel that has soft-dirty bits and nothing better (`make test-vm`).
+//! Dirty page tracking uses the best engine that the kernel offers, so that freeze time doesn't depend on
+//! memory size. `make test-vm` also runs this test on a kernel that has only soft-dirty bits.
 
 use crate::precopy::{Scene, expect};
 use anyhow::{Context, Result, ensure};
@@ -7,11 +7,11 @@ use container_checkpoint::Engine;
 use dray_e2e::cluster::{Size, with};
 use dray_e2e::view::Migration;
 
-/// No more than it takes: this runs on emulated machines, too.
+/// The smallest cluster that suffices, because this test also runs on emulated machines.
 const SIZE: Size = Size { schedulers: 1, nodes: 3 };
-/// 2 MB/s in 4 MiB, whatever there is beside them.
+/// Load arguments: dirty 2 MB/s within a 4 MiB working set, regardless of the total memory size.
 const HOT: [&str; 2] = ["--hot-mib=4", "--rate=2"];
-/// An emulated machine takes half a second for what takes a real one 60 ms.
+/// The downtime budget is generous: a 60 ms freeze on real hardware takes half a second under emulation.
 const POLICY: &str = "{ mode: precopy, timeout: 5m, downtimeBudget: 1s }";
 
 #[test]
@@ -39,17 +39,18 @@ fn what_the_kernel_offers_finds_changed_memory() -> Result<()> {
     Ok(())
 }
 
-/// By the engine it should be, in rounds, and little was left for the freeze.
+/// Checks that the migration used the expected engine, ran several pre-copy rounds, and sent little during
+/// the freeze.
 fn was_copied(migration: &Migration, memory_bytes: u64) -> Result<()> {
     let engine = match Engine::detect() {
         Engine::WriteProtect => "writeProtect",
         Engine::SoftDirty => "softDirty",
         Engine::None => "none",
     };
-    ensure!(migration.terms.engine == engine, "by {} instead of {engine}", migration.terms.engine);
+    ensure!(migration.terms.engine == engine, "used engine {} instead of {engine}", migration.terms.engine);
     ensure!(migration.rounds.len() > 1, "{:?}", migration.rounds);
     let first = migration.rounds[0].sent_bytes;
     ensure!(first >= memory_bytes, "{first} bytes in the first round");
-    ensure!(migration.frozen_bytes < 8 << 20, "{} bytes while it was frozen", migration.frozen_bytes);
+    ensure!(migration.frozen_bytes < 8 << 20, "{} bytes sent during the freeze", migration.frozen_bytes);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What images from registries do every day works here, and still works after moves and in a restored checkpoint.
+//! Behavior that is common in public images works, also after migrations and in a restored checkpoint.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
@@ -9,7 +9,8 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Makes a root file system. busybox gives up a set-user-ID for most of its commands, but not for `ping`.
+/// Script that builds a root file system. busybox drops set-user-ID privileges for most applets, but not for
+/// `ping`.
 const ROOT: &str = r"
     mkdir -p bin etc run var suid caps home/app opt/old/inner
     for dir in bin suid caps; do cp /bin/busybox $dir; done
@@ -22,7 +23,7 @@ const ROOT: &str = r"
     ln -s ../run var/run && ln -s ../run/resolve/stub.conf etc/resolv.conf
 ";
 
-/// A server that starts as root and becomes another user without an exec, as memcached does.
+/// A server that starts as root and switches user without an exec, as memcached does.
 const SERVER: &str = r#"
     workingDir: /srv/app, command: [sh, -c], args: ["mv /opt/old /new &&
         dd if=/dev/urandom of=/dev/shm/file bs=1M count=1 &&
@@ -32,7 +33,7 @@ const SERVER: &str = r#"
     tmpfs: [{mountPath: /var/run/app/data/cache}, {mountPath: /var/run/app, size: 1Mi}],
     volumes: [{name: data, mountPath: /var/run/app/data, size: 32Mi}]"#;
 
-/// Says which of the three copies of busybox may open a raw socket.
+/// Script that prints which of the three copies of busybox may open a raw socket.
 const PINGS: &str =
     "for dir in bin suid caps; do /$dir/busybox ping -c 1 127.0.0.1 >/dev/null 2>&1 && echo $dir; done; true";
 
@@ -50,22 +51,22 @@ fn habits_of_images_survive_moves_and_checkpoints() -> Result<()> {
             let task = format!("{name}-0");
             cluster.apply(&manifest(name, container))?;
             let home = cluster.running(&task)?.node;
-            let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
-            wait::settled("the program to have started", SOON, || look(cluster, &task))?;
+            let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+            wait::settled("the application to start", SOON, || look(cluster, &task))?;
             let generation = |task: &str| cluster.ctl(&["exec", task, "cat", "/.dray-generation"]);
             let first = generation(&task)?;
             for target in [&away, &home] {
                 cluster.moved(&task, target)?;
-                look(cluster, &task).with_context(|| format!("after the move to {target}"))?;
+                look(cluster, &task).with_context(|| format!("after migrating to {target}"))?;
             }
             ensure!(cluster.task(&task)?.restarts == 0, "{task} was restarted");
             cluster.ctl(&["checkpoint", "create", &task, "--name", name, "--leave-running"])?;
             cluster.ctl(&["checkpoint", "restore", name, "--as", &format!("{name}-copy"), "--wait"])?;
             look(cluster, &format!("{name}-copy-0")).context("in the restored checkpoint")?;
-            ensure!(generation(&task)? == first, "a move or taking a checkpoint has changed the generation");
+            ensure!(generation(&task)? == first, "migrating or checkpointing changed the generation");
             cluster.ctl(&["checkpoint", "restore", name, "--wait"])?;
             let all = BTreeSet::from([first, generation(&task)?, generation(&format!("{name}-copy-0"))?]);
-            ensure!(all.len() == 3, "two restores have made the generations {all:?}");
+            ensure!(all.len() == 3, "each restore must create a new generation, got {all:?}");
         }
         Ok(())
     })
@@ -113,7 +114,7 @@ fn locked(cluster: &Cluster, task: &str) -> Result<()> {
     )
 }
 
-/// Runs commands in a task, and compares the words that each prints.
+/// Runs each command in the task and compares its output, with whitespace collapsed, to the expected text.
 fn prints(cluster: &Cluster, task: &str, table: &[(&str, &str)]) -> Result<()> {
     let script: Vec<_> = table.iter().map(|(command, _)| format!("echo $(exec 2>&1; {command})")).collect();
     let printed = cluster.ctl(&["exec", task, "--", "sh", "-c", &script.join("\n")])?;
@@ -125,7 +126,8 @@ fn prints(cluster: &Cluster, task: &str, table: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-/// A checkpoint of these zombies would stop its task, and could never be restored.
+/// Checks that a task with unrestorable zombies is not checkpointed: the checkpoint would stop the task for
+/// good.
 fn zombies(cluster: &Cluster) -> Result<()> {
     cluster.apply(&manifest(
         "dead",
@@ -147,7 +149,7 @@ fn refusals(cluster: &Cluster) -> Result<()> {
         let said = cluster.ctl_refused(&["apply", "-f", "-"], manifest("never", container).as_bytes())?;
         ensure!(said.contains(reason), "{container}: {said}");
     }
-    ensure!(cluster.tasks()?.is_empty(), "a refused workload has tasks");
+    ensure!(cluster.tasks()?.is_empty(), "a rejected workload has tasks");
     Ok(())
 }
 
@@ -168,7 +170,7 @@ fn import(cluster: &Cluster) -> Result<()> {
         Ok(())
     };
     run(ROOT)?;
-    // What `setcap cap_net_raw=ep` writes.
+    // The extended attribute that `setcap cap_net_raw=ep` writes.
     let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
     let flags = rustix::fs::XattrFlags::empty();
     rustix::fs::setxattr(root.path().join("caps/busybox"), "security.capability", &net_raw, flags)?;

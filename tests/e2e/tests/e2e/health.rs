@@ -1,4 +1,5 @@
-//! Probes of all kinds ask real programs: who is ready, who is started anew, and what a move does to it.
+//! HTTP, TCP and exec health checks against real applications: readiness, restarts, and probes during
+//! migration.
 
 use crate::THREE;
 use anyhow::{Result, ensure};
@@ -9,14 +10,14 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A shell script in a container with these probes, as a manifest writes them.
+/// Returns the manifest of a shell workload with `probes`, a YAML fragment, added to its container.
 fn probed(name: &str, script: &str, probes: &str) -> String {
     shell(name, 1, script).replace("        resources:", &format!("        {probes}\n        resources:"))
 }
 
-/// Waits until a task is ready, or isn't.
+/// Waits until the task is running and its readiness equals `ready`.
 fn becomes(cluster: &Cluster, task: &str, ready: bool) -> Result<()> {
-    wait::settled(&format!("{task} to be ready: {ready}"), SOON, || {
+    wait::settled(&format!("{task} to have ready={ready}"), SOON, || {
         let task = cluster.task(task)?;
         ensure!(task.ready == ready && task.phase == "running", "{task:?}");
         Ok(())
@@ -30,7 +31,7 @@ fn a_task_is_ready_when_its_probe_succeeds_and_is_started_anew_when_it_fails() -
         let script = "mkdir /www; httpd -p 8080 -h /www; while sleep 1; do :; done";
         let probe = "healthcheck: { http: { port: 8080, path: /healthz }, interval: 1s, timeout: 1s, startPeriod: 1day }";
         cluster.apply(&probed("web", script, probe))?;
-        wait::settled("the reason why it isn't ready", SOON, || {
+        wait::settled("the readiness failure to be reported", SOON, || {
             let task = cluster.task("web-0")?;
             ensure!(!task.ready && task.message == "readiness: HTTP 404 from :8080/healthz", "{task:?}");
             Ok(())
@@ -40,9 +41,9 @@ fn a_task_is_ready_when_its_probe_succeeds_and_is_started_anew_when_it_fails() -
         ensure!(waited.contains("0 of 1 ready"), "{waited}");
         cluster.ctl(&["exec", "web-0", "--", "touch", "/www/healthz"])?;
         cluster.ctl(&["scale", "web", "--replicas", "1", "--wait", "--timeout", "60s"])?;
-        ensure!(cluster.ctl(&["get", "workloads"])?.contains("1/1"), "the table lacks it");
+        ensure!(cluster.ctl(&["get", "workloads"])?.contains("1/1"), "`get workloads` doesn't show 1/1 ready");
         cluster.ctl(&["exec", "web-0", "--", "rm", "/www/healthz"])?;
-        wait::settled("it to be started anew", SOON, || {
+        wait::settled("the task to restart", SOON, || {
             let task = cluster.task("web-0")?;
             ensure!(task.restarts == 1 && task.phase == "running" && !task.ready, "{task:?}");
             Ok(())
@@ -58,7 +59,7 @@ fn a_task_is_ready_when_its_probe_succeeds_and_is_started_anew_when_it_fails() -
     })
 }
 
-/// With `live` the other probe has nothing started anew.
+/// Checks that with a separate `livenessProbe`, a failing readiness probe doesn't restart the container.
 fn second_probe(cluster: &Cluster) -> Result<()> {
     let probes =
         "healthcheck: { exec: { command: [test, -e, /tmp/ready] }, interval: 500ms, timeout: 500ms, startPeriod: 0s }
@@ -72,11 +73,11 @@ fn second_probe(cluster: &Cluster) -> Result<()> {
     ensure!(message == "readiness: `test` exited with code 1", "{message:?}");
     cluster.ctl(&["exec", "db-0", "--", "touch", "/tmp/ready"])?;
     becomes(cluster, "db-0", true)?;
-    ensure!(cluster.task("db-0")?.restarts == 0, "it was started anew");
+    ensure!(cluster.task("db-0")?.restarts == 0, "the task was restarted");
     Ok(())
 }
 
-/// A command in the container would keep CRIU from saving it. Here one runs nearly all the time.
+/// CRIU can't dump a container while an exec probe runs in it. This test's probe runs much of the time.
 #[test]
 fn a_probe_that_always_asks_disturbs_no_move_and_its_task_stays_ready() -> Result<()> {
     with("probed-moves", THREE, |cluster| {

@@ -1,4 +1,4 @@
-//! What an image's name leads to changes; what runs doesn't. And what nothing needs takes no room.
+//! Revisions stay pinned to their image when its tag is reassigned, and unused images are garbage-collected.
 
 use crate::THREE;
 use anyhow::{Context, Result, ensure};
@@ -19,19 +19,19 @@ fn a_task_keeps_its_files_wherever_it_moves_and_whatever_is_imported() -> Result
         cluster.apply(&hurried(&app))?;
         let task = cluster.running("app-0")?;
         import(cluster, "two")?;
-        let other = cluster.node_names().into_iter().find(|name| *name != task.node).context("one node")?;
+        let other = cluster.node_names().into_iter().find(|name| *name != task.node).context("no second node")?;
         cluster.moved("app-0", &other)?;
-        ensure!(version(cluster, "app-0")? == "one", "its files changed while it moved");
+        ensure!(version(cluster, "app-0")? == "one", "the task's image changed during migration");
         cluster.ctl(&["scale", "app", "--replicas", "3", "--wait", "--timeout", "30s"])?;
         for task in cluster.tasks()? {
-            ensure!(version(cluster, &task.name)? == "one", "{} of the same revision differs", task.name);
+            ensure!(version(cluster, &task.name)? == "one", "{} has a different image than its revision", task.name);
         }
         held(cluster, 2)?;
         cluster.ctl(&["restart", "app", "--wait", "--timeout", "60s"])?;
-        ensure!(version(cluster, "app-0")? == "two", "a new revision has the former image");
+        ensure!(version(cluster, "app-0")? == "two", "the new revision uses the old image");
         import(cluster, "three")?;
         cluster.ctl(&["restart", "app", "--wait", "--timeout", "60s"])?;
-        // The present one, and the one before for `rollout undo`.
+        // Nodes keep the current image, and the previous one for `rollout undo`.
         held(cluster, 2)?;
         let refusal = cluster.ctl_refused(&["image", "delete", "app:1"], b"")?;
         ensure!(refusal.contains("in use by workload/app"), "{refusal:?}");
@@ -58,14 +58,15 @@ fn version(cluster: &Cluster, task: &str) -> Result<String> {
     cluster.ctl(&["exec", task, "--", "/bin/busybox", "cat", "/version"])
 }
 
-/// Waits until each node has so many images, of one layer each, and nothing of others.
+/// Waits until each node stores exactly `wanted` single-layer images, and no leftovers of others.
 fn held(cluster: &Cluster, wanted: usize) -> Result<()> {
     let count = |dir: &Path| Ok::<_, anyhow::Error>(std::fs::read_dir(dir)?.count());
     wait::settled(&format!("each node to have {wanted} images"), SOON, || {
         for node in cluster.node_names() {
             let images = cluster.data_dir(&node)?.join("images");
             let (blobs, layers) = (count(&images.join("blobs/sha256"))?, count(&images.join("layers"))?);
-            // Manifest, configuration and layer; which is unpacked where a task needs it.
+            // Each image has three blobs: manifest, config and layer. The layer is unpacked only where a task
+            // needs it.
             ensure!(blobs == 3 * wanted && layers <= wanted, "{node} has {blobs} blobs, {layers} layers");
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Bad input: a clear error that names the place, and nothing changed.
+//! Invalid input is rejected with an error that locates the problem, and leaves the cluster unchanged.
 
 use crate::THREE;
 use anyhow::{Context, Result, ensure};
@@ -21,18 +21,18 @@ fn bad_input_is_refused_and_changes_nothing() -> Result<()> {
         images(cluster)?;
         let unknown = shell("bad", 1, COUNT).replace("busybox:1", "missing:1");
         refused(cluster, &["apply", "-f", "-"], unknown.as_bytes(), &["stdin:10", "image", "missing:1"])?;
-        ensure!(state(cluster)? == before, "something changed: {before} became {}", state(cluster)?);
+        ensure!(state(cluster)? == before, "the cluster state changed from {before} to {}", state(cluster)?);
         Ok(())
     })
 }
 
-/// Workloads, tasks and images, without anything that changes by itself.
+/// Lists workloads, tasks, images and migrations by name only, so that the result is stable over time.
 fn state(cluster: &Cluster) -> Result<String> {
     let of = |kind| cluster.ctl(&["get", kind, "-o", "name"]);
     Ok([of("workloads")?, of("tasks")?, of("images")?, of("migrations")?].concat())
 }
 
-/// What is wrong with a manifest, and what the error must say.
+/// Applies invalid manifests and checks each error message.
 fn manifests(cluster: &Cluster) -> Result<()> {
     let good = shell("bad", 1, COUNT);
     let edit = |from: &str, to: &str| -> Result<String> {
@@ -113,13 +113,13 @@ fn migrations(cluster: &Cluster) -> Result<()> {
     cluster.kill(&others[1])?;
     dray_e2e::wait::settled("the node to be lost", std::time::Duration::from_secs(60), || {
         let lost = cluster.nodes()?.iter().any(|node| node.name == others[1] && node.liveness == "lost");
-        ensure!(lost, "it is still ready");
+        ensure!(lost, "the node isn't lost yet");
         Ok(())
     })?;
     refused(cluster, &["migrate", "good-0", "--to", &others[1]], b"", &[&others[1], "lost"])?;
     cluster.up()?;
     cluster.apply(&shell("ended", 1, "exit 1").replace("backoff: 200ms", "mode: never, backoff: 200ms"))?;
-    dray_e2e::wait::settled("the task to end", std::time::Duration::from_secs(30), || {
+    dray_e2e::wait::settled("the task to exit", std::time::Duration::from_secs(30), || {
         let task = cluster.task("ended-0")?;
         ensure!(matches!(task.phase.as_str(), "exited" | "failed"), "{task:?}");
         Ok(())
@@ -130,7 +130,7 @@ fn migrations(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["delete", "workload", "ended", "--wait", "--timeout", "30s"]).map(drop)
 }
 
-/// Archives that are broken or hostile.
+/// Checks that corrupt and malicious image archives are rejected.
 fn images(cluster: &Cluster) -> Result<()> {
     let good = std::fs::read(dray_e2e::cluster::repository().join("target/images/busybox.tar"))?;
     let dir = tempfile::tempdir()?;
@@ -151,16 +151,18 @@ fn images(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The archive with one byte of its largest file, a layer, changed.
+/// Returns the archive with one bit flipped in its largest file, a layer.
 fn damaged(good: &[u8]) -> Vec<u8> {
-    // The blobs are in the order of their digests, but one layer is nearly all of the archive.
+    // Blobs are sorted by digest, but one layer makes up nearly the whole archive, so the middle is inside
+    // it.
     let mut bytes = good.to_vec();
     bytes[good.len() / 2] ^= 1;
     bytes
 }
 
-/// Docker archives whose layer climbs out, and the entry that does: by its name, and by a hard link to what a symbolic
-/// link leads to. (Symbolic links themselves lead within the layer, wherever they point.)
+/// Returns Docker archives that try to escape the layer directory, each with its file name and offending
+/// entry: one by `..` in a path, one by a hard link through a symlink. (Symlinks alone always resolve within
+/// the layer.)
 fn hostile() -> Result<Vec<(&'static str, Vec<u8>, &'static str)>> {
     let climbing = entry("../../../../dray-e2e-escape", b'0', "", b"out")?;
     let mut through = entry("link", b'2', "../../../../../etc", b"")?;
@@ -171,7 +173,7 @@ fn hostile() -> Result<Vec<(&'static str, Vec<u8>, &'static str)>> {
     ])
 }
 
-/// An image of one layer, as `docker save` writes it.
+/// Builds a single-layer image archive in `docker save` format.
 fn docker_archive(mut layer: Vec<u8>) -> Result<Vec<u8>> {
     layer.extend([0; 1024]);
     let digest = Digest::of(&layer);
@@ -186,7 +188,7 @@ fn docker_archive(mut layer: Vec<u8>) -> Result<Vec<u8>> {
     Ok(archive)
 }
 
-/// One entry of a tar archive: header and padded content.
+/// Builds one tar entry: the header and the padded content.
 fn entry(name: &str, kind: u8, link: &str, content: &[u8]) -> Result<Vec<u8>> {
     let mut header = [0_u8; 512];
     let mut put = |at: usize, text: &str| header[at..at + text.len()].copy_from_slice(text.as_bytes());
@@ -208,14 +210,14 @@ fn entry(name: &str, kind: u8, link: &str, content: &[u8]) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Refused, with an error that has all the words in it.
+/// Checks that the command fails with an error that contains every string in `words`.
 fn refused(cluster: &Cluster, arguments: &[&str], input: &[u8], words: &[&str]) -> Result<()> {
     let shown = || String::from_utf8_lossy(input).chars().take(800).collect::<String>();
     let said = cluster.ctl_refused(arguments, input).with_context(shown)?;
     for word in words {
         ensure!(
             said.contains(word),
-            "{arguments:?} should say {word:?}, but says:\n{said}\nof:\n{}",
+            "the error of {arguments:?} should contain {word:?}, but is:\n{said}\ninput:\n{}",
             shown()
         );
     }

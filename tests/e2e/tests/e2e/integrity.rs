@@ -1,6 +1,8 @@
-//! No silent loss: the audit of volume writes, `verify: contents`, and long campaigns of migrations under write load.
+//! Detection of silent data loss: the volume write audit, `verify: contents`, and long migration campaigns
+//! under write load.
 //!
-//! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides how many migrations each makes.
+//! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides the number of migrations per
+//! campaign.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{Action, Point};
@@ -17,7 +19,8 @@ const TWO: Size = Size { schedulers: 1, nodes: 2 };
 const TASK: &str = "subject-0";
 const SOON: Duration = Duration::from_secs(120);
 
-/// Keeps changing its memory, its shared memory and its volume, and checks them. `/tmp/still` never changes.
+/// Script that keeps writing to private memory, shared memory and its volume, and verifies the volume.
+/// `/tmp/still` never changes.
 const BUSY: &str = "
 import itertools, mmap, os, time
 open('/tmp/still', 'wb').write(b's' * (3 << 20))
@@ -51,7 +54,7 @@ fn lost_data_is_noticed() -> Result<()> {
             checks_pass(cluster, 1)
         })?;
         ensure!(unheard.phase == "cleaned", "{unheard:?}");
-        wait::until("the event", SOON, || {
+        wait::until("a VolumeTrackingGap event", SOON, || {
             let is_gap =
                 |reason: &str, object: &str| reason == "VolumeTrackingGap" && object.ends_with(&source);
             Ok(cluster.events()?.into_iter().find(|event| is_gap(&event.reason, &event.object)))
@@ -78,7 +81,7 @@ fn mappings_at_different_offsets_survive_migration_and_restore() -> Result<()> {
     })
 }
 
-/// Maps a sparse memfd privately. Reading its holes would allocate them.
+/// Script that maps a sparse memfd privately. Reading the memfd's holes would allocate them.
 const SPARSE: &str = "
 import mmap, os, time
 file = os.memfd_create('sparse')
@@ -97,7 +100,8 @@ fn verification_leaves_holes_unallocated() -> Result<()> {
     })
 }
 
-/// CRIU loses the timer slack. The connection is closed by every restore, and must not count as a difference.
+/// Script that sets a timer slack, which CRIU loses, and opens a connection, which every checkpoint restore
+/// closes. The closed connection must not count as a difference.
 const TUNED: &str = "
 import ctypes, socket, time
 ctypes.CDLL(None).prctl(29, 1234)
@@ -112,7 +116,7 @@ fn a_restored_checkpoint_is_verified() -> Result<()> {
         start(cluster, TUNED, json!({}))?;
         let node = cluster.running(TASK)?.node;
         cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
-        // The first attempt doesn't give the slack back. The second does.
+        // The failpoint keeps the first attempt from restoring the timer slack. The second attempt succeeds.
         let _loss = cluster.failpoint(&node, Point::TargetCarrying, Action::Fail)?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "saved"])?;
         wait::until("the restore", SOON, || {
@@ -120,7 +124,7 @@ fn a_restored_checkpoint_is_verified() -> Result<()> {
         })?;
         ensure!(
             cluster.log(&node)?.contains("would change the task: tuning of process 1"),
-            "nothing was compared"
+            "the restored state wasn't verified"
         );
         checks_pass(cluster, 1)
     })
@@ -150,7 +154,8 @@ fn campaign_sqlite_with_contents_verified() -> Result<()> {
     campaign("sqlite-v", include_str!("sqlite_writers.py"), (4, 100), "contents")
 }
 
-/// Migrates a program back and forth. Every migration must succeed, and every check of its writers must pass.
+/// Migrates a Python script back and forth. Every migration must succeed, and all its writers' self-checks
+/// must pass.
 fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), verify: &str) -> Result<()> {
     let migrations =
         std::env::var("DRAY_CAMPAIGN_MIGRATIONS").map_or(Ok(migrations), |count| count.parse())?;
@@ -166,13 +171,13 @@ fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), veri
         let gaps = cluster.events()?.iter().filter(|event| event.reason == "VolumeTrackingGap").count();
         let median = freezes_ms.get(migrations / 2).context("no migrations")?;
         println!(
-            "{name}: {migrations} migrations, median freeze {median} ms, {gaps} events of tracking gaps"
+            "{name}: {migrations} migrations, median freeze {median} ms, {gaps} tracking gap events"
         );
         checks_pass(cluster, writers)
     })
 }
 
-/// Starts a Python program with a volume at `/data`, and waits for its first check.
+/// Starts a Python script with a volume at `/data`, and waits for its self-check to pass.
 fn start(cluster: &Cluster, program: &str, migration: serde_json::Value) -> Result<()> {
     let container = json!({
         "name": "main", "image": "python:3.11", "command": ["python3", "-u", "-c", program],
@@ -188,22 +193,22 @@ fn start(cluster: &Cluster, program: &str, migration: serde_json::Value) -> Resu
     checks_pass(cluster, 1)
 }
 
-/// The task's node, and the other one.
+/// Returns the task's node and the other node.
 fn nodes(cluster: &Cluster) -> Result<(String, String)> {
     let source = cluster.running(TASK)?.node;
-    let target = cluster.node_names().into_iter().find(|node| *node != source).context("one node")?;
+    let target = cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
     Ok((source, target))
 }
 
-/// The task's log. It is an error if it has anything but passed checks.
+/// Returns the task's log, or an error if the log contains anything but passed self-checks.
 fn log(cluster: &Cluster) -> Result<String> {
     let log = cluster.ctl(&["logs", TASK])?;
     let complaints: Vec<_> = log.lines().filter(|line| !line.starts_with("good ")).collect();
-    ensure!(complaints.is_empty(), "the program says: {}", complaints.join("\n"));
+    ensure!(complaints.is_empty(), "the script reported: {}", complaints.join("\n"));
     Ok(log)
 }
 
-/// Waits until each writer has passed a check that it began after this call.
+/// Waits until each writer has passed a self-check that started after this call.
 fn checks_pass(cluster: &Cluster, writers: u32) -> Result<()> {
     let before = log(cluster)?.len();
     wait::until("the writers' checks", SOON, || {
@@ -214,7 +219,7 @@ fn checks_pass(cluster: &Cluster, writers: u32) -> Result<()> {
     log(cluster).map(drop)
 }
 
-/// Migrates the task, and runs `action` between the last round and the freeze.
+/// Migrates the task, running `action` between the last pre-copy round and the freeze.
 fn migrate_after(
     cluster: &Cluster,
     flags: &[&str],
@@ -231,11 +236,11 @@ fn migrate_after(
 
 fn is_undone(cluster: &Cluster, migration: &Migration, place: &str) -> Result<()> {
     ensure!(migration.failure.contains(&format!("content verification failed: {place}")), "{migration:?}");
-    ensure!(cluster.running(TASK)?.node == migration.source, "{} wasn't undone", migration.name);
+    ensure!(cluster.running(TASK)?.node == migration.source, "{} wasn't rolled back", migration.name);
     checks_pass(cluster, 1)
 }
 
-/// Zeroes one block of a file that has arrived on the target, which the source therefore won't send again.
+/// Zeroes one block of a file that the target has already received, and that the source won't send again.
 fn drop_file_block(cluster: &Cluster, target: &str) -> Result<()> {
     let file = wait::until("the file on the target", SOON, || {
         let containers = fs::read_dir(cluster.data_dir(target)?.join("containers"))?.flatten();
@@ -245,7 +250,7 @@ fn drop_file_block(cluster: &Cluster, target: &str) -> Result<()> {
     Ok(fs::File::options().write(true).open(file)?.write_all_at(&[0; 4096], 2 << 20)?)
 }
 
-/// Makes the kernel drop all further trace records of a node's volume, without any notice.
+/// Makes the kernel silently drop all further block trace records of a node's volume.
 fn stop_tracing(cluster: &Cluster, node: &str) -> Result<()> {
     const SCRIPT: &str = r#"mount -t tracefs none /sys/kernel/tracing
         device=$(dirname "$(dirname "$(grep -l "^$1/" /sys/block/loop*/loop/backing_file)")")
@@ -255,6 +260,6 @@ fn stop_tracing(cluster: &Cluster, node: &str) -> Result<()> {
         .args(["-m", "sh", "-c", SCRIPT, "sh"])
         .arg(cluster.data_dir(node)?)
         .output()?;
-    ensure!(output.status.success(), "stop tracing: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "failed to stop tracing: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

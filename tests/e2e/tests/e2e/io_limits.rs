@@ -25,10 +25,10 @@ spec:
 ";
 
 const TASK: &str = "slow-0";
-/// Bytes read and written, and read and write requests.
+/// Expected limits: read bytes/s, write bytes/s, read IOPS and write IOPS.
 const LIMITS: &[&str] = &["2097152", "1048576", "200", "100"];
 
-/// Waits until the kernel has these limits for each volume's device, and no others.
+/// Waits until the task's cgroup has exactly `limits` for each volume's device.
 fn kernel_has(cluster: &Cluster, limits: &[&str]) -> Result<()> {
     const FILES: [&str; 5] = [
         "blkio.throttle.read_bps_device",
@@ -37,18 +37,18 @@ fn kernel_has(cluster: &Cluster, limits: &[&str]) -> Result<()> {
         "blkio.throttle.write_iops_device",
         "io.max",
     ];
-    wait::settled("the limits", Duration::from_secs(60), || {
+    wait::settled("the I/O limits to be applied", Duration::from_secs(60), || {
         let files = cluster.cgroup_files(TASK, "blkio", &FILES)?;
         let pid = cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
         for volume in ["a", "b"] {
             let device = std::fs::metadata(format!("/proc/{pid}/root/{volume}"))?.dev();
             let device = format!("{}:{} ", major(device), minor(device));
-            // `7:3 1048576` in v1, and `7:3 rbps=max wbps=1048576 ...` in v2.
+            // A line is `7:3 1048576` in cgroup v1, and `7:3 rbps=max wbps=1048576 ...` in v2.
             let lines =
                 files.iter().flat_map(|file| file.lines()).filter_map(|line| line.strip_prefix(&device));
             let found =
                 lines.flat_map(|line| line.split([' ', '='])).filter(|word| word.parse::<u64>().is_ok());
-            ensure!(found.eq(limits.iter().copied()), "volume {volume} is {device}: {files:?}");
+            ensure!(found.eq(limits.iter().copied()), "wrong limits for volume {volume} on device {device}: {files:?}");
         }
         Ok(())
     })
@@ -60,7 +60,7 @@ fn limits_come_back_after_everything_that_lifts_them() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(MANIFEST)?;
         let source = cluster.running(TASK)?.node;
-        let target = cluster.node_names().into_iter().find(|node| *node != source).context("one node")?;
+        let target = cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
         kernel_has(cluster, LIMITS)?;
 
         let failure = cluster.failpoint(&source, Point::SourceFrozen, Action::Fail)?;

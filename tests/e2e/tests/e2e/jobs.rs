@@ -1,4 +1,4 @@
-//! Work that ends: jobs whose nodes die, jobs that move, schedules, and `clusterctl run`.
+//! Jobs (node loss, migration), cron jobs, `clusterctl run`, and daemon workloads.
 
 use crate::THREE;
 use anyhow::{Context as _, Result, ensure};
@@ -8,33 +8,33 @@ use dray_e2e::wait;
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(30);
-/// Until a node is lost, and its tasks run elsewhere.
+/// Maximum time until a dead node is marked lost and its tasks run on another node.
 const FAILOVER: Duration = Duration::from_secs(60);
 
-/// A script as a job of so many tasks, all at a time.
+/// Returns the manifest of a job that runs `script` in `completions` parallel tasks.
 fn job(name: &str, completions: u32, script: &str) -> String {
     let work = format!("type: job\n  job: {{ completions: {completions}, parallelism: {completions} }}");
     shell(name, 1, script).replace("type: service", &work)
 }
 
-/// Where a job's tasks have come: phase, epoch and restarts of each.
+/// Returns the phase, epoch and restart count of each task.
 fn progress(cluster: &Cluster) -> Result<Vec<(String, u64, u32)>> {
     Ok(cluster.tasks()?.into_iter().map(|task| (task.phase, task.epoch, task.restarts)).collect())
 }
 
-/// The audit after each test expects that whatever there is runs.
+/// Deletes a workload, because the audit after each test requires all remaining tasks to be running.
 fn delete(cluster: &Cluster, name: &str) -> Result<()> {
     cluster.ctl(&["delete", "workload", name, "--volumes", "--wait", "--timeout", "30s"]).map(drop)
 }
 
-/// The first task ends at once, the second one only when its node is dead.
+/// The first task exits immediately. The second is still running when its node is powered off.
 #[test]
 fn what_has_succeeded_is_not_done_again_because_a_node_was_lost() -> Result<()> {
     with("job-node-loss", THREE, |cluster| {
         cluster.import("busybox")?;
         let script = "echo begun; if [ $(hostname) = sums-1 ]; then sleep 25; fi";
         cluster.apply(&job("sums", 2, script))?;
-        wait::settled("the first task to end", SOON, || {
+        wait::settled("the first task to exit", SOON, || {
             let tasks = progress(cluster)?;
             ensure!(tasks[0].0 == "exited" && tasks[1].0 == "running", "{tasks:?}");
             Ok(())
@@ -50,10 +50,10 @@ fn what_has_succeeded_is_not_done_again_because_a_node_was_lost() -> Result<()> 
             Ok(())
         })?;
         let tasks = progress(cluster)?;
-        ensure!(tasks[0] == ("exited".into(), 1, 0), "the first task was done again: {tasks:?}");
+        ensure!(tasks[0] == ("exited".into(), 1, 0), "the first task was run again: {tasks:?}");
         ensure!(
             tasks[1] == ("exited".into(), 2, 1),
-            "the second one says that it was started anew: {tasks:?}"
+            "the second task should have restarted once: {tasks:?}"
         );
         let events = cluster.ctl(&["describe", "task", "sums-1"])?;
         ensure!(events.contains("StartedAnew") && events.contains("is lost"), "{events}");
@@ -62,7 +62,7 @@ fn what_has_succeeded_is_not_done_again_because_a_node_was_lost() -> Result<()> 
     })
 }
 
-/// The shell has its count in memory only.
+/// The shell keeps its count only in memory, so a restart would show in the log.
 #[test]
 fn a_job_that_moves_is_the_same_job() -> Result<()> {
     with("job-moves", THREE, |cluster| {
@@ -70,7 +70,7 @@ fn a_job_that_moves_is_the_same_job() -> Result<()> {
         let count = "n=0; while [ $n -lt 60 ]; do n=$((n+1)); echo $n; sleep 0.1; done";
         cluster.apply(&job("count", 1, count))?;
         let home = cluster.running("count-0")?.node;
-        let target = cluster.node_names().into_iter().find(|node| *node != home).context("another node")?;
+        let target = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
         cluster.moved("count-0", &target)?;
         cluster.ctl(&["rollout", "status", "count", "--timeout", "30s"])?;
         let printed = cluster.ctl(&["logs", "count-0"])?;
@@ -82,7 +82,7 @@ fn a_job_that_moves_is_the_same_job() -> Result<()> {
     })
 }
 
-/// Each run adds a line to the same volume. The last one fails, and says why.
+/// Each run appends a line to the same volume. The third run fails and prints a reason.
 #[test]
 fn a_schedule_runs_again_and_again_with_the_same_volume() -> Result<()> {
     with("schedule", THREE, |cluster| {
@@ -119,7 +119,7 @@ fn run_is_attached_to_the_container_and_exits_as_it_does() -> Result<()> {
         ensure!((code, printed.as_str()) == (Some(0), "42\n"), "{code:?} {printed} {said}");
         let (code, _, said) = run(&["--rm", "busybox:1", "nothing"], b"")?;
         ensure!(code == Some(125) && said.contains("command not found in image: nothing"), "{code:?} {said}");
-        wait::settled("nothing to be left", SOON, || {
+        wait::settled("all tasks to be removed", SOON, || {
             let left = cluster.tasks()?;
             ensure!(left.is_empty(), "{left:?}");
             Ok(())
@@ -127,7 +127,7 @@ fn run_is_attached_to_the_container_and_exits_as_it_does() -> Result<()> {
     })
 }
 
-/// A daemon's tasks stay on their nodes, also when those are drained.
+/// A daemon's tasks stay on their nodes even when the nodes are drained.
 #[test]
 fn a_daemon_is_on_every_node() -> Result<()> {
     with("daemon", THREE, |cluster| {
@@ -140,7 +140,7 @@ fn a_daemon_is_on_every_node() -> Result<()> {
         ensure!(nodes == cluster.node_names(), "{nodes:?}");
         let drained = cluster.ctl(&["drain", "node-1", "--timeout", "10s"])?;
         ensure!(drained.contains("nothing on it has to move") && drained.contains("drained"), "{drained}");
-        ensure!(cluster.tasks()?.len() == 3, "the drain has ended the daemon's task");
+        ensure!(cluster.tasks()?.len() == 3, "the drain stopped the daemon's task");
         Ok(())
     })
 }

@@ -1,5 +1,5 @@
-//! What users do every day: apply, look, exec, logs, scale, delete; and
-//! containers that end.
+//! The basic workload lifecycle (apply, exec, logs, scale, update, delete), and restarts of containers that
+//! exit.
 
 use crate::THREE;
 use anyhow::{Context, Result, ensure};
@@ -18,12 +18,12 @@ fn a_workload_from_apply_to_delete() -> Result<()> {
         cluster.apply(&manifest)?;
         cluster.running("counter-0")?;
         let again = cluster.ctl_with(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes())?;
-        ensure!(again.contains("unchanged"), "a second apply: {again:?}");
+        ensure!(again.contains("unchanged"), "the second apply should change nothing: {again:?}");
         exec(cluster)?;
         scale(cluster)?;
         a_new_revision(cluster)?;
         cluster.ctl(&["delete", "workload", "counter", "--wait", "--timeout", "30s"])?;
-        ensure!(cluster.tasks()?.is_empty(), "tasks are left");
+        ensure!(cluster.tasks()?.is_empty(), "tasks remain after the workload was deleted");
         Ok(())
     })
 }
@@ -38,13 +38,13 @@ fn exec(cluster: &Cluster) -> Result<()> {
     ensure!(seen == (b"out\n", b"err\n", Some(7)), "{output:?}");
     let output = run(&["wc", "-c"], &vec![b'x'; 300_000])?;
     ensure!(String::from_utf8_lossy(&output.stdout).trim() == "300000", "{output:?}");
-    // In the container's own namespaces, and with its own root.
+    // The command runs in the container's namespaces and root file system.
     let output = run(&["sh", "-c", "hostname; id -u; ls /proc | grep -c '^[0-9]'"], b"")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines.first() == Some(&"counter-0"), "{text:?}");
-    let processes: u32 = lines.last().and_then(|n| n.parse().ok()).context("no number of processes")?;
-    ensure!(processes < 10, "it sees {processes} processes");
+    let processes: u32 = lines.last().and_then(|n| n.parse().ok()).context("no process count in the output")?;
+    ensure!(processes < 10, "the command sees {processes} processes, more than the container has");
     Ok(())
 }
 
@@ -65,7 +65,7 @@ fn a_new_revision(cluster: &Cluster) -> Result<()> {
         &["apply", "-f", "-", "--wait", "--timeout", "30s"],
         shell("counter", 2, &script).as_bytes(),
     )?;
-    wait::settled("the new script's lines", SOON, || {
+    wait::settled("log lines from the new revision", SOON, || {
         for task in cluster.tasks()? {
             let log = cluster.ctl(&["logs", &task.name, "--tail", "1"])?;
             ensure!(log.starts_with("again "), "{}: {log:?}", task.name);
@@ -86,26 +86,26 @@ fn containers_that_end_are_restarted_ever_more_slowly() -> Result<()> {
             ensure!(code == Some(3), "{task:?}");
             Ok(())
         })?;
-        wait::settled("back-off to be told", SOON, || {
+        wait::settled("the backOff phase to be reported", SOON, || {
             let task = cluster.task("fails-0")?;
             ensure!(task.phase == "backOff", "{task:?}");
             Ok(())
         })?;
         let log = cluster.ctl(&["logs", "fails-0"])?;
-        ensure!(log.contains("here"), "its log: {log:?}");
+        ensure!(log.contains("here"), "unexpected log: {log:?}");
         killed_for_memory(cluster)?;
         cluster.ctl(&["delete", "workload", "fails", "hog", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
-/// A container may have ended before its agent has said that it runs.
+/// A container can exit before its agent has reported it as running.
 #[test]
 fn containers_that_end_at_once_are_restarted_and_can_be_deleted() -> Result<()> {
     with("brief", THREE, |cluster| {
         cluster.import("busybox")?;
         let brief = shell("brief", 6, "exit 1");
         cluster.apply(&brief.replace("backoff: 200ms, backoffMax: 2s", "backoff: 10ms, backoffMax: 10ms"))?;
-        wait::settled("all of them to have ended often", SOON, || {
+        wait::settled("every task to restart ten times", SOON, || {
             for task in cluster.tasks()? {
                 ensure!(task.restarts >= 10, "{task:?}");
             }
@@ -115,7 +115,7 @@ fn containers_that_end_at_once_are_restarted_and_can_be_deleted() -> Result<()> 
     })
 }
 
-/// A limit that binds, and says so.
+/// Checks that a container over its memory limit is killed and reported as OOM-killed.
 fn killed_for_memory(cluster: &Cluster) -> Result<()> {
     cluster.apply(&shell("hog", 1, "head -c 200m /dev/zero | tail; echo survived"))?;
     wait::settled("the hog to be killed", SOON, || {

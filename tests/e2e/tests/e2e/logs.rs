@@ -1,4 +1,5 @@
-//! What a task has printed is in its log once and in order, wherever it has run, and whoever follows it sees the same.
+//! A task's log has every line exactly once and in order across migrations, and so does the output of
+//! `logs -f`.
 
 use crate::THREE;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -15,12 +16,12 @@ use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(30);
 
-/// Thousands of numbered lines a second. Nearly always the last one isn't ended.
+/// Script that prints thousands of numbered lines per second. Its last line is almost always unterminated.
 const FAST: &str = "trap 'exit 1' TERM; n=0; while true; do i=0; \
     while [ $i -lt 50 ]; do i=$((i+1)); n=$((n+1)); echo line $n; done; \
     n=$((n+1)); echo -n 'line '; sleep 0.01; echo $n; done";
 
-/// Each line must be the next number; says which was the last.
+/// Checks that the lines are numbered consecutively from 1, and returns the last number.
 fn count<'l>(lines: impl Iterator<Item = &'l str>) -> Result<u64> {
     lines.zip(1..).try_fold(0, |_, (line, number)| {
         ensure!(line == format!("line {number}"), "{line:?} instead of line {number}");
@@ -28,18 +29,18 @@ fn count<'l>(lines: impl Iterator<Item = &'l str>) -> Result<u64> {
     })
 }
 
-/// The last number of a log that has all.
+/// Checks that the task's log has no gaps, and returns its last line number.
 fn counted(cluster: &Cluster) -> Result<u64> {
     count(cluster.ctl(&["logs", "fast-0"])?.lines())
 }
 
-/// Waits until it has counted a good deal further.
+/// Waits until the task has logged over 500 more lines, and returns the last line number.
 fn goes_on(cluster: &Cluster) -> Result<u64> {
     let before = counted(cluster)?;
-    wait::until("it to count on", PATIENT, || Ok(Some(counted(cluster)?).filter(|now| *now > before + 500)))
+    wait::until("the task to log more lines", PATIENT, || Ok(Some(counted(cluster)?).filter(|now| *now > before + 500)))
 }
 
-/// `logs -f`, which must say the same.
+/// A running `logs -f`, whose output is checked for gaps and duplicates.
 struct Following {
     child: Child,
     seen: Arc<AtomicU64>,
@@ -49,13 +50,13 @@ struct Following {
 impl Following {
     fn start(cluster: &Cluster) -> Result<Following> {
         let mut child = cluster.command(&["logs", "-f", "fast-0"])?.stderr(Stdio::null()).spawn()?;
-        let stdout = child.stdout.take().context("a pipe was asked for")?;
+        let stdout = child.stdout.take().context("stdout isn't piped")?;
         let seen = Arc::new(AtomicU64::new(0));
         let last = seen.clone();
         let reader = std::thread::spawn(move || {
             for (line, number) in BufReader::new(stdout).lines().zip(1..) {
                 let line = line?;
-                ensure!(line == format!("line {number}"), "followed: {line:?} instead of line {number}");
+                ensure!(line == format!("line {number}"), "`logs -f` printed {line:?} instead of line {number}");
                 last.store(number, Ordering::Relaxed);
             }
             Ok(())
@@ -63,9 +64,9 @@ impl Following {
         Ok(Following { child, seen, reader })
     }
 
-    /// Ends it when it has come that far.
+    /// Waits until the follower has seen line `number`, then stops it.
     fn end(mut self, number: u64) -> Result<()> {
-        let comes = wait::until("the follower", PATIENT, || {
+        let comes = wait::until("the log follower to catch up", PATIENT, || {
             let is_there = self.seen.load(Ordering::Relaxed) >= number;
             Ok((is_there || self.reader.is_finished()).then_some(()))
         });
@@ -101,17 +102,17 @@ fn every_line_is_there_once_after_two_moves() -> Result<()> {
     })
 }
 
-/// That is what stop and copy is.
+/// Checks that a stop-and-copy migration, which pre-copies nothing else, sends the log before the freeze.
 fn only_the_log_goes_before_the_freeze(cluster: &Cluster, target: &str) -> Result<()> {
     let printed = cluster.ctl(&["logs", "fast-0"])?.len() as u64;
     cluster.ctl(&["migrate", "fast-0", "--to", target, "--mode", "stopcopy", "--wait"])?;
-    let migration = cluster.migrations()?.pop().context("a migration")?;
-    // It may have been compressed.
+    let migration = cluster.migrations()?.pop().context("no migration found")?;
+    // Allow for compression of the log.
     ensure!(migration.bytes - migration.frozen_bytes > printed / 4, "{printed} bytes of text: {migration:?}");
     Ok(())
 }
 
-/// `--tail` and `--timestamps` don't mind where they were printed.
+/// Checks that `--tail` and `--timestamps` work on lines that were logged on different nodes.
 fn the_last_lines(cluster: &Cluster) -> Result<()> {
     let tail = cluster.ctl(&["logs", "fast-0", "--tail", "2000", "--timestamps"])?;
     let lines: Vec<_> =
@@ -119,16 +120,16 @@ fn the_last_lines(cluster: &Cluster) -> Result<()> {
     ensure!(lines.len() == 2000, "{} lines", lines.len());
     let numbers: Vec<u64> = lines.iter().map(|(_, number)| number.parse()).collect::<Result<_, _>>()?;
     ensure!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{numbers:?}");
-    // These nodes have one clock.
+    // The timestamps are sorted because all nodes of a local cluster share one clock.
     ensure!(lines.is_sorted_by_key(|(time, _)| *time), "{tail}");
     Ok(())
 }
 
 fn the_log_before_a_restart(cluster: &Cluster, target: &str) -> Result<()> {
     let least = counted(cluster)?;
-    // With the first process go all others, maybe before `kill` has ended.
+    // All processes die with PID 1, possibly before `kill` exits, so ignore the result.
     let _killed = cluster.ctl(&["exec", "fast-0", "--", "kill", "-TERM", "1"]);
-    wait::settled("it to be started again", PATIENT, || {
+    wait::settled("the task to restart", PATIENT, || {
         let task = cluster.task("fast-0")?;
         ensure!(task.restarts == 1 && task.phase == "running", "{task:?}");
         Ok(())
@@ -137,9 +138,9 @@ fn the_log_before_a_restart(cluster: &Cluster, target: &str) -> Result<()> {
     let before = previous()?;
     // The last line may have no number.
     let ended = before.rsplit_once("line ").map_or("", |(ended, _)| ended);
-    ensure!(count(ended.lines())? + 1 >= least, "{least} lines were there before it ended");
+    ensure!(count(ended.lines())? + 1 >= least, "the previous log should have at least {least} lines");
     cluster.moved("fast-0", target)?;
-    ensure!(previous()? == before, "what was printed before its restart isn't what it was");
+    ensure!(previous()? == before, "the previous log changed during migration");
     goes_on(cluster).map(drop)
 }
 
@@ -149,7 +150,7 @@ fn whoever_follows_a_task_that_ends_comes_to_an_end() -> Result<()> {
         cluster.import("busybox")?;
         let brief = shell("brief", 1, "echo one; sleep 1; echo two");
         cluster.apply(&brief.replace("restart: {", "restart: { mode: never,"))?;
-        wait::until("its log", PATIENT, || cluster.ctl(&["logs", "brief-0"]).map(Some))?;
+        wait::until("the task's log", PATIENT, || cluster.ctl(&["logs", "brief-0"]).map(Some))?;
         let followed = cluster.ctl(&["logs", "-f", "brief-0"])?;
         ensure!(followed == "one\ntwo\n", "{followed:?}");
         cluster.ctl(&["delete", "workload", "brief", "--wait", "--timeout", "30s"]).map(drop)
@@ -173,7 +174,7 @@ fn a_checkpoint_has_the_log() -> Result<()> {
         let after = log("counter-0")?;
         cluster.ctl(&["checkpoint", "restore", "then", "--as", "copy", "--wait"])?;
         let copy = grows("copy-0", after.lines().count())?;
-        ensure!(copy.starts_with(&before), "{copy:?} doesn't begin with {before:?}");
+        ensure!(copy.starts_with(&before), "{copy:?} doesn't start with {before:?}");
         for (line, number) in copy.lines().zip(1..) {
             ensure!(line == format!("count {number}"), "{copy:?}");
         }

@@ -1,6 +1,6 @@
-//! Real binaries, real kernel, real CRIU, real Redis. Every test has a cluster
-//! of its own, and a few run at a time; each ends with an audit (every task runs exactly
-//! once, nothing else runs) and a look for anything left on the machine.
+//! End-to-end tests with the real binaries, kernel, CRIU and Redis. Each test has its own cluster, and a few
+//! run in parallel. Each test finishes with an audit (every task runs exactly once, and nothing else runs)
+//! and a check for resources leaked on the host.
 
 mod accidents;
 mod balancing;
@@ -45,7 +45,8 @@ mod volumes;
 
 use dray_e2e::cluster::Size;
 
-/// What most tests need: three nodes.
+/// The cluster size of most tests: one scheduler and three nodes.
 const THREE: Size = Size { schedulers: 1, nodes: 3 };
-/// What tests need in which a scheduler fails, and all tests of recovery: agents and nodes fail there beside a full quorum.
+/// The cluster size of tests in which a scheduler fails, and of all recovery tests, where agents and nodes
+/// fail while three schedulers run.
 const QUORUM: Size = Size { schedulers: 3, nodes: 3 };

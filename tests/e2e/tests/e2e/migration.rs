@@ -1,6 +1,5 @@
-//! A container moves while a client talks to it, and whatever fails on the
-//! way: the client sees a pause, never an error, and the counter never goes
-//! back.
+//! Live migration under client load, with injected failures. Whatever fails, the client sees a pause but
+//! never an error, and the counter never decreases.
 
 use crate::{QUORUM, THREE};
 use anyhow::{Context, Result, bail, ensure};
@@ -15,7 +14,7 @@ use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(30);
 
-/// Redis on one node, a second node to move it to, and a client on the third.
+/// Test fixture: Redis on the source node, a target node, and a client on the third node.
 pub(crate) struct Scene {
     pub(crate) source: String,
     pub(crate) target: String,
@@ -37,14 +36,15 @@ impl Scene {
         Ok(Scene { source, target, watcher, before, client })
     }
 
-    /// The task runs, as the same processes, on the node where the migration's end says; the client goes on.
+    /// Checks that the task runs, without a restart, on the node that the migration's final phase implies,
+    /// and that the client makes progress.
     pub(crate) fn outcome(&self, cluster: &Cluster, migration: &Migration) -> Result<()> {
         self.client.goes_on(PATIENT)?;
         let task = cluster.running("redis-0")?;
         let (node, epoch) = match migration.phase.as_str() {
             "cleaned" => (&self.target, self.before.epoch + 1),
             "aborted" => (&self.source, self.before.epoch),
-            other => bail!("{} ended as {other}", migration.name),
+            other => bail!("{} finished in unexpected phase {other}", migration.name),
         };
         ensure!(
             task.node == *node,
@@ -55,18 +55,18 @@ impl Scene {
         );
         ensure!(task.epoch == epoch, "epoch {} instead of {epoch}", task.epoch);
         ensure!(task.restarts == 0, "{} restarts", task.restarts);
-        ensure!(task.ip == self.before.ip, "its address went from {} to {}", self.before.ip, task.ip);
+        ensure!(task.ip == self.before.ip, "the task's IP address changed from {} to {}", self.before.ip, task.ip);
         cluster.audit()?;
         self.client.goes_on(PATIENT)
     }
 
-    /// The client saw no error.
+    /// Stops the client and checks that it saw no error and that the counter matches its requests.
     pub(crate) fn end(self) -> Result<()> {
         let tally = self.client.stop();
-        ensure!(tally.errors.is_empty(), "the client: {:?}", tally.errors);
+        ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         ensure!(
             tally.last == tally.requests,
-            "{} replies, but the counter says {}",
+            "{} replies, but the counter is {}",
             tally.requests,
             tally.last
         );
@@ -85,13 +85,13 @@ fn criu_tells_everything_where_it_is_wanted() -> Result<()> {
         let scene = Scene::set(cluster, &redis(1, "20s"))?;
         let logs = cluster.criu_logs();
         cluster.moved("redis-0", &scene.target)?;
-        ensure!(!logs.exists(), "logs that nobody asked for");
+        ensure!(!logs.exists(), "CRIU logs were kept without being enabled");
         std::fs::create_dir(&logs)?;
         cluster.moved("redis-0", &scene.source)?;
         for (epochs, file) in [(1, "dump.log"), (2, "restore.log")] {
             let path = logs.join(format!("redis-0@{}", scene.before.epoch + epochs)).join(file);
             let log = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            ensure!(gaps(&log).len() > 100, "no times in {}: {log}", path.display());
+            ensure!(gaps(&log).len() > 100, "too few timestamps in {}: {log}", path.display());
         }
         scene.end()
     })
@@ -105,7 +105,7 @@ fn redis_moves_there_and_back_under_a_client() -> Result<()> {
             [(&scene.target, 1), (&scene.source, 2), (&scene.watcher, 3), (&scene.source, 4)]
         {
             let migration = cluster.moved("redis-0", target)?;
-            ensure!(migration.freeze_us > 0 && migration.bytes > 0, "no figures: {migration:?}");
+            ensure!(migration.freeze_us > 0 && migration.bytes > 0, "migration statistics are missing: {migration:?}");
             scene.client.goes_on(PATIENT)?;
             let task = cluster.task("redis-0")?;
             ensure!(task.epoch == scene.before.epoch + epoch, "epoch {} at {target}", task.epoch);
@@ -132,14 +132,14 @@ fn the_leader_is_killed_during_a_migration() -> Result<()> {
     })
 }
 
-/// Holds a migration at a point, kills that side's agent there, starts it again, and sees what becomes of it.
+/// Pauses a migration at `point`, kills and restarts the agent on `side`, and returns the finished migration.
 fn agent_killed_at(cluster: &Cluster, scene: &Scene, side: &str, point: Point) -> Result<Migration> {
     let node = if side == "source" { &scene.source } else { &scene.target };
     let held = cluster.failpoint(node, point, Action::Pause)?;
     let name = cluster.migrate("redis-0", &scene.target)?;
     held.reached().with_context(|| format!("{side} at {point:?}"))?;
     cluster.kill(node)?;
-    // The agent's successor is not to be held.
+    // Remove the failpoint, so that the restarted agent doesn't pause.
     drop(held);
     cluster.up()?;
     cluster.migration_over(&name)
@@ -152,7 +152,7 @@ fn the_targets_agent_is_killed_before_the_restore() -> Result<()> {
         let migration = agent_killed_at(cluster, &scene, "target", Point::TargetReceived)?;
         expect(&migration, "aborted")?;
         scene.outcome(cluster, &migration)?;
-        cluster.moved("redis-0", &scene.target).context("a second try")?;
+        cluster.moved("redis-0", &scene.target).context("failed to retry the migration")?;
         scene.end()
     })
 }
@@ -185,7 +185,7 @@ fn the_sources_agent_is_killed_while_frozen() -> Result<()> {
         let migration = agent_killed_at(cluster, &scene, "source", Point::SourceFrozen)?;
         expect(&migration, "aborted")?;
         scene.outcome(cluster, &migration)?;
-        cluster.moved("redis-0", &scene.target).context("a second try")?;
+        cluster.moved("redis-0", &scene.target).context("failed to retry the migration")?;
         scene.end()
     })
 }
@@ -212,10 +212,10 @@ fn the_network_is_cut_during_the_transfer() -> Result<()> {
         drop(held);
         let migration = cluster.migration_over(&name)?;
         expect(&migration, "aborted")?;
-        scene.client.goes_on(PATIENT).context("while the nodes are still cut off from each other")?;
+        scene.client.goes_on(PATIENT).context("client stalled while the nodes were still partitioned")?;
         drop(cut);
         scene.outcome(cluster, &migration)?;
-        cluster.moved("redis-0", &scene.target).context("a second try")?;
+        cluster.moved("redis-0", &scene.target).context("failed to retry the migration")?;
         scene.end()
     })
 }
@@ -239,12 +239,12 @@ fn a_step_that_fails_on_either_side_leaves_the_task_as_it_was() -> Result<()> {
             ensure!(migration.failure.contains("failpoint"), "{point:?}: {:?}", migration.failure);
             scene.outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
-        cluster.moved("redis-0", &scene.target).context("after all failures")?;
+        cluster.moved("redis-0", &scene.target).context("failed to migrate after the injected failures")?;
         scene.end()
     })
 }
 
-/// Holds a deleted file that is larger than CRIU carries along.
+/// Script that holds open a deleted file larger than CRIU's ghost file limit.
 const UNDUMPABLE: &str = "dd if=/dev/zero of=/tmp/big bs=1M count=300 2>/dev/null; exec 3</tmp/big; rm /tmp/big; \
     trap 'exit 0' TERM; n=0; while true; do n=$((n+1)); echo count $n; sleep 0.1; done";
 
@@ -262,12 +262,12 @@ fn a_task_that_cannot_be_dumped_stays_and_says_why() -> Result<()> {
         ensure!(migration.failure.contains("ghost"), "{:?} doesn't name the file", migration.failure);
         let after = cluster.task("held-0")?;
         ensure!(after.node == before.node && after.epoch == before.epoch && after.restarts == 0, "{after:?}");
-        // The shell lives on; what it starts comes and goes.
+        // Only the shell's PID is stable; its children are short-lived.
         let now = cluster.processes_of("held-0")?;
         let lives_on = |(instance, pids): (&_, &Vec<i32>)| {
             now.get(instance).is_some_and(|now| pids.iter().any(|pid| now.contains(pid)))
         };
-        ensure!(pids.iter().all(lives_on), "not the same processes: {pids:?}, then {now:?}");
+        ensure!(pids.iter().all(lives_on), "the task's processes changed from {pids:?} to {now:?}");
         counts_on(cluster, "held-0")
     })
 }
@@ -282,22 +282,22 @@ fn a_command_that_runs_inside_stands_against_a_move_until_it_ends() -> Result<()
         let rehearse = ["migrate", "counter-0", "--to", &target, "--dry-run"];
         let mut command = cluster.command(&["exec", "-i", "counter-0", "--", "cat"])?;
         let mut child = command.stdin(std::process::Stdio::piped()).spawn()?;
-        wait::settled("the command to be named", PATIENT, || {
+        wait::settled("the dry run to report the exec process", PATIENT, || {
             let output = cluster.ctl_output(&rehearse, b"")?;
             let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
             ensure!(!output.status.success() && said.contains("from outside (exec)"), "{said}");
             Ok(())
         })?;
-        // The end of its input ends it.
+        // Closing stdin makes `cat` exit.
         drop(child.stdin.take());
         child.wait()?;
-        wait::settled("nothing to be in the way", PATIENT, || cluster.ctl(&rehearse).map(drop))?;
+        wait::settled("the dry run to succeed", PATIENT, || cluster.ctl(&rehearse).map(drop))?;
         cluster.moved("counter-0", &target)?;
         counts_on(cluster, "counter-0")
     })
 }
 
-/// The task's log goes on growing.
+/// Waits until the counter in the task's log increases.
 fn counts_on(cluster: &Cluster, task: &str) -> Result<()> {
     let last = || -> Result<u64> {
         let log = cluster.ctl(&["logs", task, "--tail", "1"])?;
@@ -311,7 +311,8 @@ fn counts_on(cluster: &Cluster, task: &str) -> Result<()> {
     })
 }
 
-/// 8 MiB and more that eleven processes share since a fork; they may have 64 together.
+/// Script whose eleven processes share over 8 MiB copy-on-write after forking. Their combined memory limit is
+/// 64 MiB.
 const FORKS: &str = "x=$(head -c 8388608 /dev/zero | tr '\\0' x); \
     for n in 1 2 3 4 5 6 7 8 9 10; do (while true; do sleep 1; done) & done; wait";
 
@@ -321,14 +322,14 @@ fn memory_that_would_not_fit_once_it_is_unshared_stays() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("forks", 1, FORKS))?;
         let before = cluster.running("forks-0")?;
-        wait::settled("a dry run that refuses it", PATIENT, || {
+        wait::settled("the dry run to reject the task", PATIENT, || {
             let output = cluster.ctl_output(&["migrate", "forks-0", "--dry-run"], b"")?;
             let said = String::from_utf8_lossy(&output.stdout);
             ensure!(output.status.code() == Some(1) && said.contains("over its limit of 67108864"), "{said}");
             Ok(())
         })?;
         let target = cluster.node_names().into_iter().find(|node| *node != before.node);
-        let name = cluster.migrate("forks-0", &target.context("another node")?)?;
+        let name = cluster.migrate("forks-0", &target.context("no second node")?)?;
         let migration = cluster.migration_over(&name)?;
         ensure!(
             migration.phase == "aborted" && migration.failure.contains("over its limit"),

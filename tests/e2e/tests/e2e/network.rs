@@ -1,4 +1,5 @@
-//! Tasks reach each other and the world by name, and the world reaches them. Nothing breaks when either end moves.
+//! Networking: DNS, service IPs, egress, published ports and network policy. Connections survive the
+//! migration of either end.
 
 use crate::THREE;
 use anyhow::{Context, Result, ensure};
@@ -13,7 +14,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(30);
-/// How many connections of each kind there are, how often each end of them moves, and how long they are used, in seconds. To try more:
+/// Connections of each kind, migrations per task, and test duration in seconds. Override with, for example,
 /// `DRAY_TALK=1000,10,300`.
 const SCALE: [usize; 3] = [100, 3, 30];
 
@@ -23,7 +24,7 @@ fn scale() -> [usize; 3] {
     numbers.try_into().unwrap_or(SCALE)
 }
 
-/// A workload whose one container runs `dray-talk`, once.
+/// Returns the manifest of a workload that runs `dray-talk` and is never restarted.
 fn talk(name: &str, words: &[&str], more: &str) -> String {
     let command = serde_json::json!([&["/bin/dray-talk"], words].concat());
     format!(
@@ -32,7 +33,7 @@ fn talk(name: &str, words: &[&str], more: &str) -> String {
     )
 }
 
-/// A `dray-talk` on the machine that is no node.
+/// Spawns `dray-talk` on the client machine, which is outside the cluster.
 fn outside(cluster: &Cluster, words: &[&str]) -> Result<Child> {
     let talk = program("dray-talk")?.to_string_lossy().into_owned();
     let words = [&["local", "exec", "client", &talk], words].concat();
@@ -40,7 +41,7 @@ fn outside(cluster: &Cluster, words: &[&str]) -> Result<Child> {
     Ok(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
 }
 
-/// Nothing went wrong with any connection.
+/// Parses the JSON report of `dray-talk`, and checks that it completed over 20 round trips without errors.
 fn check(kind: &str, said: &str) -> Result<Said> {
     let said: Said = serde_json::from_str(said.trim()).with_context(|| format!("{kind}: {said}"))?;
     ensure!(said.errors.is_empty() && said.rounds > 20, "{kind}: {said:?}");
@@ -76,7 +77,7 @@ fn connections_of_all_kinds_live_through_moves() -> Result<()> {
     })
 }
 
-/// How to call a server with so many connections, for so long.
+/// Returns the `dray-talk` arguments that hold `connections` connections to `to` for `seconds`.
 fn call<'a>(to: &'a str, [connections, seconds]: &'a [String; 2]) -> [&'a str; 6] {
     ["call", to, "--connections", connections, "--seconds", seconds]
 }
@@ -90,7 +91,7 @@ fn all_kinds(cluster: &Cluster) -> Result<()> {
     let dial =
         |node: &str| outside(cluster, &call(&format!("{}:7000", cluster.member(node)?.underlay()), &scale));
     let nodes = cluster.node_names();
-    let other = nodes.iter().find(|node| **node != home).context("there are others")?;
+    let other = nodes.iter().find(|node| **node != home).context("no second node")?;
     for node in [&home, other] {
         wait::settled("the published port to be open", SOON, || {
             let to = format!("{}:7000", cluster.member(node)?.underlay());
@@ -104,16 +105,16 @@ fn all_kinds(cluster: &Cluster) -> Result<()> {
     for _ in 0..moves {
         for task in ["echo-0", "inside-0", "outgoing-0"] {
             let here = cluster.task(task)?.node;
-            let at = nodes.iter().position(|node| *node == here).context("it is on a node")?;
+            let at = nodes.iter().position(|node| *node == here).context("the task's node is unknown")?;
             cluster.moved(task, &nodes[(at + 1) % nodes.len()])?;
         }
     }
     let was_long_enough = direct.try_wait()?.is_none() && passed_on.try_wait()?.is_none();
-    heard("from outside, by way of the task's node", direct)?;
-    heard("from outside, by way of another node", passed_on)?;
-    ensure!(was_long_enough, "the moves took longer than the talks");
+    heard("external, via the task's node", direct)?;
+    heard("external, via another node", passed_on)?;
+    ensure!(was_long_enough, "the clients finished before the migrations did");
     for task in ["inside-0", "outgoing-0"] {
-        let said = wait::until(&format!("{task} to say how it went"), Duration::from_secs(90), || {
+        let said = wait::until(&format!("{task} to print its report"), Duration::from_secs(90), || {
             Ok(Some(cluster.ctl(&["logs", task])?).filter(|said| said.contains('}')))
         })?;
         check(task, &said)?;
@@ -122,7 +123,8 @@ fn all_kinds(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Whatever becomes of the tasks of a service, somebody answers each new connection, wherever it comes from.
+/// Every new connection to a service, internal or external, is served while its tasks migrate, scale and
+/// restart.
 #[test]
 fn new_connections_find_a_task_that_can_serve() -> Result<()> {
     with("anew", THREE, |cluster| {
@@ -159,26 +161,27 @@ fn new_connections_find_a_task_that_can_serve() -> Result<()> {
         for (node, client) in ports {
             heard(&format!("new connections from outside to {node}"), client)?;
         }
-        let said = wait::until("inside-0 to say how it went", SOON, || {
+        let said = wait::until("inside-0 to print its report", SOON, || {
             Ok(Some(cluster.ctl(&["logs", "inside-0"])?).filter(|said| said.contains('}')))
         })?;
         check("new connections between tasks", &said)?;
-        ensure!(was_long_enough, "all that took longer than the talks");
+        ensure!(was_long_enough, "the clients finished before the migrations, scaling and restart did");
         cluster.ctl(&["delete", "inside", "--wait"]).map(drop)
     })
 }
 
-/// What a shell prints in a task.
+/// Runs a shell script in the task and returns its trimmed output.
 fn shell_in(cluster: &Cluster, task: &str, script: &str) -> Result<String> {
     Ok(cluster.ctl(&["exec", task, "--", "sh", "-c", script])?.trim().to_owned())
 }
 
-/// Whether a task gets an answer from a web server. Each says its own name.
+/// Fetches `http://<whom>/` from inside the task. Returns the server's hostname, or `nobody` if the request
+/// fails.
 fn asks(cluster: &Cluster, task: &str, whom: &str) -> Result<String> {
     shell_in(cluster, task, &format!("wget -qO- http://{whom}/ || echo nobody"))
 }
 
-/// A web server that says its own name, on port 80, though it isn't root.
+/// Script for a web server that serves its hostname on port 80, even as a non-root user.
 const SERVER: &str = "mkdir -p /tmp/www; hostname >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www";
 
 #[test]
@@ -188,12 +191,12 @@ fn tasks_have_names_and_ports_without_privileges() -> Result<()> {
         let server =
             shell("shop", 2, SERVER).replace("image: busybox:1", "image: busybox:1\n        user: '65534'");
         cluster.apply(&server)?;
-        // It asks again and again, also while agents are started anew.
+        // The client sends requests continuously, including while agents restart.
         cluster.apply(&shell("cli", 1, "while sleep 0.1; do wget -qO- http://shop/ || echo nobody; done"))?;
         for task in ["shop-0", "shop-1", "cli-0"] {
             cluster.running(task)?;
         }
-        wait::settled("both servers to be asked", SOON, || {
+        wait::settled("both servers to receive requests", SOON, || {
             let said = cluster.ctl(&["logs", "cli-0"])?;
             ensure!(said.contains("shop-0") && said.contains("shop-1"), "{said}");
             Ok(())
@@ -203,7 +206,7 @@ fn tasks_have_names_and_ports_without_privileges() -> Result<()> {
             ensure!(said == answer, "{name}: {said}");
         }
         let capabilities = shell_in(cluster, "cli-0", "grep CapEff /proc/self/status")?;
-        let bits = u64::from_str_radix(capabilities.split_whitespace().last().context("no bits")?, 16)?;
+        let bits = u64::from_str_radix(capabilities.split_whitespace().last().context("no capability mask")?, 16)?;
         ensure!(bits >> 13 & 1 == 0, "root has NET_RAW: {capabilities}");
 
         let unknown = cluster.ctl_refused(&["port-forward", "nobody", "39999:80"], b"")?;
@@ -221,7 +224,7 @@ fn tasks_have_names_and_ports_without_privileges() -> Result<()> {
         cluster.moved("cli-0", &cluster.task("shop-0")?.node)?;
         std::thread::sleep(Duration::from_secs(2));
         let said = cluster.ctl(&["logs", "cli-0"])?;
-        ensure!(said.matches("nobody").count() == before, "while agents were started anew: {said}");
+        ensure!(said.matches("nobody").count() == before, "requests failed during agent restarts or migration: {said}");
         Ok(())
     })
 }
@@ -241,7 +244,7 @@ fn a_policy_says_who_reaches_whom() -> Result<()> {
         }
         let result = reach(cluster).and_then(|()| {
             cluster.moved("db-0", &cluster.task("other-0")?.node)?;
-            reach(cluster).context("after a move")
+            reach(cluster).context("after migration")
         });
         server.kill()?;
         server.wait()?;
@@ -256,11 +259,11 @@ fn reach(cluster: &Cluster) -> Result<()> {
         Ok(())
     })?;
     let said = asks(cluster, "other-0", "db")?;
-    ensure!(said == "nobody", "other reaches db: {said}");
+    ensure!(said == "nobody", "other-0 can reach db despite allowFrom: {said}");
     let connects =
         |task: &str| shell_in(cluster, task, "nc -w 2 10.77.0.200 9000 </dev/null && echo yes || echo no");
-    ensure!(connects("other-0")? == "yes", "other reaches nobody outside");
-    ensure!(connects("db-0")? == "no", "db reaches somebody outside");
+    ensure!(connects("other-0")? == "yes", "other-0 can't reach the external server");
+    ensure!(connects("db-0")? == "no", "db-0 can reach the external server despite its egress policy");
     Ok(())
 }
 
@@ -271,19 +274,19 @@ fn a_drain_waits_for_connections_until_it_is_interrupted() -> Result<()> {
         let mut server = outside(cluster, &["serve", "9000"])?;
         cluster.apply(&shell("caller", 1, "sleep 60 | nc 10.77.0.200 9000"))?;
         let home = cluster.running("caller-0")?.node;
-        wait::settled("its connection to pass through its node", SOON, || {
+        wait::settled("the node to list the task's external connection", SOON, || {
             let said = cluster.ctl(&["describe", "node", &home])?;
             ensure!(said.contains("(caller-0 1)"), "{said}");
             Ok(())
         })?;
         let mut drain = cluster.command(&["drain", &home, "--connections", "1m"])?.spawn()?;
-        let moved = wait::until("the task to be elsewhere", SOON, || {
+        let moved = wait::until("the task to leave the drained node", SOON, || {
             Ok(Some(cluster.task("caller-0")?.node).filter(|node| *node != home))
         });
         std::thread::sleep(Duration::from_secs(2));
         let waits = drain.try_wait()?.is_none();
         kill(Pid::from_raw(i32::try_from(drain.id())?), Signal::SIGINT)?;
-        let ended = wait::until("the drain to end", Duration::from_secs(5), || Ok(drain.try_wait()?));
+        let ended = wait::until("the drain command to exit", Duration::from_secs(5), || Ok(drain.try_wait()?));
         drain.kill()?;
         drain.wait()?;
         server.kill()?;
@@ -294,12 +297,12 @@ fn a_drain_waits_for_connections_until_it_is_interrupted() -> Result<()> {
     })
 }
 
-/// Connects, sends nothing, and says when the connection has ended.
+/// Script that connects, sends nothing, and prints `gone` when the connection closes.
 const LISTENER: &str =
     "mkfifo /tmp/nothing; sleep 1000 >/tmp/nothing & nc echo 7000 </tmp/nothing; echo gone; sleep 1000";
 
-/// A client that sends would wait for an answer that never comes if the frozen container's kernel went on acknowledging what it gets.
-/// One that only listens would wait for ever.
+/// If the kernel kept acknowledging packets for a frozen container, a sending client would wait forever for a
+/// response. A client that only receives would wait forever too, unless its connection is closed.
 #[test]
 fn clients_of_a_frozen_task_hear_that_it_is_gone() -> Result<()> {
     with("frozen-link", THREE, |cluster| {
@@ -310,19 +313,19 @@ fn clients_of_a_frozen_task_hear_that_it_is_gone() -> Result<()> {
         cluster.apply(&shell("listener", 2, LISTENER))?;
         let listeners = [cluster.running("listener-0")?, cluster.running("listener-1")?];
         let listener =
-            listeners.iter().find(|listener| listener.node != task.node).context("all are on one node")?;
+            listeners.iter().find(|listener| listener.node != task.node).context("all listeners are on the server's node")?;
         let nodes = cluster.node_names();
-        let other = nodes.iter().find(|node| **node != task.node).context("there are others")?;
+        let other = nodes.iter().find(|node| **node != task.node).context("no second node")?;
         let program = program("dray-talk")?.to_string_lossy().into_owned();
         let to = format!("{}:7000", task.ip);
         let mut client =
             cluster.command(&["local", "exec", other, &program, "call", &to, "--seconds", "90"])?.spawn()?;
         cluster.ctl(&["local", "kill", &task.node, "--signal", "STOP"])?;
         let ended =
-            wait::until("the client to hear of it", Duration::from_secs(55), || Ok(client.try_wait()?));
-        let listened = wait::settled("who listens to hear of it", Duration::from_secs(5), || {
+            wait::until("the sending client to be disconnected", Duration::from_secs(55), || Ok(client.try_wait()?));
+        let listened = wait::settled("the idle client to be disconnected", Duration::from_secs(5), || {
             let said = cluster.ctl(&["logs", &listener.name])?;
-            ensure!(said.contains("gone"), "it says {said:?}");
+            ensure!(said.contains("gone"), "the idle client's log is {said:?}");
             Ok(())
         });
         cluster.ctl(&["local", "kill", &task.node, "--signal", "CONT"])?;

@@ -1,4 +1,5 @@
-//! Programs that are hard to move (`obstacles.py`) move unharmed, or are refused by name before they stand still.
+//! Processes that are hard to migrate (`obstacles.py`) either migrate intact, or are rejected before the
+//! freeze with a message that names the blocker.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{Action, Point};
@@ -74,7 +75,7 @@ fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
     })
 }
 
-/// Functions of `obstacles.py`, and what the dry run says of each.
+/// Functions in `obstacles.py`, each with the blocker that the dry run must report.
 const REFUSED: [(&str, &str); 14] = [
     ("no_files", "its limit of 0 open files"),
     ("long_silence", "a silent client at port 7070"),
@@ -111,7 +112,7 @@ fn obstacles_are_named_before_the_freeze() -> Result<()> {
             Ok(exec)
         })?;
         touch(cluster, task, "end")?;
-        ensure!(exec.wait()?.success(), "the command was harmed");
+        ensure!(exec.wait()?.success(), "the exec command didn't survive the aborted migration");
         comes_during_the_copy(cluster, task, "the deleted file /tmp/ghost", || touch(cluster, task, "ghost"))
     })
 }
@@ -146,7 +147,8 @@ fn dry_run_names(cluster: &Cluster, name: &str, cases: &[(&str, &str)]) -> Resul
     Ok(())
 }
 
-/// Makes an obstacle when the task has been copied. The move must be refused without a freeze.
+/// Calls `make` to create a blocker after pre-copy has converged, and checks that the migration aborts
+/// without freezing the task.
 fn comes_during_the_copy<T>(
     cluster: &Cluster,
     task: &str,
@@ -165,13 +167,13 @@ fn comes_during_the_copy<T>(
     goes_on(cluster, task).map(|()| made)
 }
 
-/// Makes a file in `/tmp`, and waits until the program has seen it.
+/// Creates a file in the task's `/tmp`, and waits until the script has seen it.
 fn touch(cluster: &Cluster, task: &str, name: &str) -> Result<()> {
     cluster.ctl(&["exec", task, "--", "sh", "-c", &format!(": >/tmp/{name}")])?;
     goes_on(cluster, task)
 }
 
-/// Starts a task that runs these functions, and returns its name.
+/// Starts a task that runs the `obstacles.py` functions named in `cases`, and returns the task's name.
 fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
     let container = json!({
         "name": "main", "image": "python:3.11", "user": "0",
@@ -189,19 +191,20 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
     goes_on(cluster, &task).map(|()| task)
 }
 
-/// Waits for five more rounds of checks. They read more from a connection than its buffers hold.
+/// Waits for five more rounds of the script's self-checks, which read more from a connection than its buffers
+/// hold.
 fn goes_on(cluster: &Cluster, task: &str) -> Result<()> {
     let mut first = None;
-    wait::until(&format!("{task} to go on"), SOON, || {
+    wait::until(&format!("{task} to make progress"), SOON, || {
         let log = cluster.ctl(&["logs", task, "--tail", "12"])?;
         let round: u32 = log.lines().last().and_then(|line| line.parse().ok()).context(log)?;
         Ok((round >= *first.get_or_insert(round) + 5).then_some(()))
     })
 }
 
-/// The task's node, and the other one.
+/// Returns the task's node and the other node.
 fn nodes(cluster: &Cluster, task: &str) -> Result<(String, String)> {
     let home = cluster.task(task)?.node;
-    let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
+    let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
     Ok((home, away))
 }

@@ -1,4 +1,5 @@
-//! What commands tell an operator: the truth, when their work is done, and who did what.
+//! Operator commands report accurate status and return only when their work is done, and events record who
+//! did what.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{Action, Point};
@@ -41,7 +42,7 @@ fn what_dies_is_no_success_and_what_is_deleted_is_gone(cluster: &Cluster) -> Res
     let said = String::from_utf8(cluster.ctl_output(&words("delete t web"), b"")?.stderr)?;
     ensure!(said.contains("both a workload and a kind"), "{said}");
     ctl(cluster, "delete t")?;
-    ensure!(ctl(cluster, "get workloads -o name")?.trim() == "workload/web", "t is still there");
+    ensure!(ctl(cluster, "get workloads -o name")?.trim() == "workload/web", "workload t still exists");
     Ok(())
 }
 
@@ -55,7 +56,7 @@ fn a_task_is_frozen_until_it_is_thawed(cluster: &Cluster) -> Result<()> {
         let mut command = spawn(cluster, line)?;
         thawing.reached()?;
         comes(cluster, "get tasks", "Frozen")?;
-        ensure!(command.try_wait()?.is_none(), "`{line}` has returned while the task stands still");
+        ensure!(command.try_wait()?.is_none(), "`{line}` returned while the task was still frozen");
         drop(thawing);
         let said = String::from_utf8(command.wait_with_output()?.stdout)?;
         let tasks = ctl(cluster, "get tasks")?;
@@ -80,7 +81,7 @@ fn a_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
     let changed = ctl(cluster, "label node node-2 disk=ssd").map(|_| lines.next());
     watch.kill()?;
     watch.wait()?;
-    serde_json::from_str::<serde_json::Value>(&changed?.context("the watch has ended")??)?;
+    serde_json::from_str::<serde_json::Value>(&changed?.context("the watch exited early")??)?;
     ensure!(
         cluster.ctl(&["get", "nodes", "-o", "name", "-l", "disk in (ssd,nvme)"])?.trim() == "node/node-2"
     );
@@ -131,7 +132,7 @@ fn spawn(cluster: &Cluster, line: &str) -> Result<Child> {
     Ok(cluster.command(&words(line))?.stdout(Stdio::piped()).spawn()?)
 }
 
-/// Repeats a command until it prints a text.
+/// Repeats the command `line` until its output contains `text`.
 fn comes(cluster: &Cluster, line: &str, text: &str) -> Result<()> {
     wait::settled(text, SOON, || {
         let said = ctl(cluster, line)?;

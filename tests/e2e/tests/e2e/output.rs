@@ -1,4 +1,4 @@
-//! What a task or a command prints comes out as it was printed.
+//! `logs` and `exec` deliver a container's output byte for byte.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A line of 6 MB that waits for its end, bytes that are no text, sequences for a terminal, and no last line break.
+/// Script that prints a 6 MB line, left unterminated until `/go` exists, then invalid UTF-8 and terminal
+/// escape sequences, with no final newline.
 const PRINTER: &str = r"echo step; echo ERROR >&2; sleep 1; printf x; yes ü | head -n 3000000 | tr -d '\n'; touch /begun
     until [ -e /go ]; do sleep 0.1; done; printf '\377\000\n\033[31mred\033]0;title\007'";
 
@@ -32,24 +33,24 @@ fn bytes_of_a_log(cluster: &Cluster) -> Result<()> {
     cluster.apply(&shell("say", 1, PRINTER).replace("restart: {", "restart: { mode: never,"))?;
     wait::settled("the long line", SOON, || cluster.ctl(&["exec", "say-0", "ls", "/begun"]).map(drop))?;
     cluster.ctl(&["migrate", "say-0", "--wait"])?;
-    // The task may end before the command has.
+    // The task may exit before the exec command does, so ignore the result.
     let _ended = cluster.ctl(&["exec", "say-0", "touch", "/go"]);
     let long = [b"x", "ü".repeat(3_000_000).as_bytes(), b"\xff\0\n"].concat();
     let last = &b"\x1b[31mred\x1b]0;title\x07"[..];
     let all = cluster.ctl_output(&["logs", "-f", "say-0"], b"")?;
     ensure!(all.stderr == b"ERROR\n", "{}", all.stderr.escape_ascii());
-    ensure!(all.stdout == [b"step\n", &long[..], last].concat(), "the log has other bytes");
+    ensure!(all.stdout == [b"step\n", &long[..], last].concat(), "the log differs from what the task printed");
     let tail = cluster.ctl_output(&["logs", "-l", "app=say", "--tail", "2"], b"")?;
     ensure!(
         tail.stdout == [b"[say-0] ", &long[..], b"[say-0] ", last, b"\n"].concat(),
-        "the tail has other bytes"
+        "the log tail differs from what the task printed"
     );
 
     let terminal = nix::pty::openpty(None, None)?;
     cluster.command(&["logs", "say-0", "--tail", "1"])?.stdout(terminal.slave).output()?;
     rustix::io::ioctl_fionbio(&terminal.master, true)?;
     let mut shown = Vec::new();
-    // A terminal has an error instead of an end.
+    // Reading a pty master fails with an error instead of returning EOF.
     let _end = std::fs::File::from(terminal.master).read_to_end(&mut shown);
     ensure!(shown == b"\x1b[31mred\\x1b]0;title\\x07\x1b[0m\r\n", "{}", shown.escape_ascii());
     cluster.ctl(&["delete", "workload", "say", "--wait"]).map(drop)
@@ -70,12 +71,12 @@ fn execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
     let (before, mut execs) = (threads()?, Vec::new());
     for _ in 0..30 {
         let mut exec = cluster.command(&["exec", "-i", "box-0", "cat"])?.stdin(Stdio::piped()).spawn()?;
-        exec.stdin.as_mut().context("a pipe was asked for")?.write_all(b"x")?;
-        exec.stdout.as_mut().context("a pipe was asked for")?.read_exact(&mut [0])?;
+        exec.stdin.as_mut().context("stdin isn't piped")?.write_all(b"x")?;
+        exec.stdout.as_mut().context("stdout isn't piped")?.read_exact(&mut [0])?;
         execs.push(exec);
     }
     let with_execs = threads()?;
-    ensure!(with_execs < before + execs.len(), "the agent had {before} threads, and has {with_execs}");
+    ensure!(with_execs < before + execs.len(), "the agent's thread count grew from {before} to {with_execs}");
     execs.iter_mut().try_for_each(|exec| Ok(exec.wait().map(drop)?))
 }
 
@@ -88,7 +89,7 @@ fn exec_with_something_left(cluster: &Cluster) -> Result<()> {
     }
     ensure!(
         cluster.ctl(&["exec", "box-0", "ps"])?.contains("sleep 300"),
-        "exec has waited for it, or killed it"
+        "exec waited for the background process, or killed it"
     );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Tasks reach each other by address, though no node is told where all of them are.
+//! Tasks reach each other by IP address. Nodes look up endpoint locations on demand instead of receiving all
+//! of them.
 
 use crate::THREE;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -12,7 +13,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const SOON: Duration = Duration::from_secs(30);
-/// What ARP asks for the first time and isn't answered it asks again after this time.
+/// Interval after which the kernel repeats an unanswered ARP request.
 const ARP_REPEATS: Duration = Duration::from_secs(1);
 const TASKS: [&str; 3] = ["redis-0", "redis-1", "redis-2"];
 
@@ -22,7 +23,7 @@ fn tasks_on_three_nodes_find_each_other() -> Result<()> {
         cluster.import("redis")?;
         cluster.apply(&redis(3, "20s"))?;
         let tasks = TASKS.iter().map(|task| cluster.running(task)).collect::<Result<Vec<Task>>>()?;
-        let [first, second, third] = tasks.as_slice() else { unreachable!("there are three names") };
+        let [first, second, third] = tasks.as_slice() else { unreachable!("TASKS has three entries") };
         ensure!(first.node != second.node && second.node != third.node && third.node != first.node);
         all_meet(cluster, "for the first time")?;
 
@@ -34,33 +35,33 @@ fn tasks_on_three_nodes_find_each_other() -> Result<()> {
         };
         let client = Counting::start(job)?;
         cluster.moved("redis-0", &third.node)?;
-        client.goes_on(SOON).context("after the move")?;
-        all_meet(cluster, "after a move")?;
+        client.goes_on(SOON).context("client stalled after the migration")?;
+        all_meet(cluster, "after a migration")?;
 
         for node in [&second.node, &third.node] {
             cluster.kill(node)?;
-            client.goes_on(SOON).with_context(|| format!("without the agent of {node}"))?;
+            client.goes_on(SOON).with_context(|| format!("client stalled while the agent of {node} was down"))?;
         }
         cluster.up()?;
-        client.goes_on(SOON).context("with new agents")?;
+        client.goes_on(SOON).context("client stalled after the agents restarted")?;
         all_meet(cluster, "after a restart of two agents")?;
         for node in cluster.node_names() {
             no_routes(cluster, &node)?;
         }
         let tally = client.stop();
-        ensure!(tally.errors.is_empty(), "the client: {:?}", tally.errors);
+        ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
     })
 }
 
-/// Has each task connect to each other one, and sees to it that nobody has to ask twice.
+/// Connects every task to every other task, and checks that no connection had to wait for an ARP retry.
 fn all_meet(cluster: &Cluster, when: &str) -> Result<()> {
     let mut took = Vec::new();
     for from in TASKS {
         for to in TASKS.into_iter().filter(|to| *to != from) {
             let address = SocketAddr::new(cluster.task(to)?.ip.into(), 6379);
             let connected = connect(netns(cluster, from)?, address);
-            took.push(connected.with_context(|| format!("{when}: {from} connects to {to}"))?);
+            took.push(connected.with_context(|| format!("{when}: failed to connect from {from} to {to}"))?);
         }
     }
     took.sort_unstable();
@@ -69,7 +70,7 @@ fn all_meet(cluster: &Cluster, when: &str) -> Result<()> {
     Ok(())
 }
 
-/// Connects from inside a network namespace; how long that took.
+/// Connects to `address` from inside a network namespace, and returns the time it took.
 fn connect(netns: PathBuf, address: SocketAddr) -> Result<Duration> {
     let connect = move || {
         enter(&netns)?;
@@ -80,17 +81,17 @@ fn connect(netns: PathBuf, address: SocketAddr) -> Result<Duration> {
     std::thread::spawn(connect).join().map_err(|_| anyhow!("the thread panicked"))?
 }
 
-/// The network namespace of a task's container.
+/// Returns the path of the network namespace of a task's container.
 fn netns(cluster: &Cluster, task: &str) -> Result<PathBuf> {
     let processes = cluster.processes_of(task)?;
     let pid = processes.values().flatten().next().with_context(|| format!("{task} has no process"))?;
     Ok(format!("/proc/{pid}/ns/net").into())
 }
 
-/// Sees to it that a node was told of no task but its own ones.
+/// Checks that the node's persisted assignment has no routes to other nodes' tasks.
 fn no_routes(cluster: &Cluster, node: &str) -> Result<()> {
     let path = format!("/proc/{}/root/run/dray/assignment.json", cluster.pid(node)?);
     let told: Value = serde_json::from_slice(&std::fs::read(&path).with_context(|| path.clone())?)?;
-    ensure!(told["assignment"]["routes"] == serde_json::json!({}), "{node} was told {told}");
+    ensure!(told["assignment"]["routes"] == serde_json::json!({}), "the assignment of {node} has routes: {told}");
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A task runs at its target before all of its memory is there: it comes whole, or the task is restarted and says why. It
-//! never runs with anything else in its memory.
+//! Post-copy migration: the task resumes on the target before all its memory has arrived. Either every page
+//! arrives, or the task is restarted with a reason. The task never runs with corrupt memory.
 
 use crate::THREE;
 use crate::precopy::{Scene, Side, expect};
@@ -12,25 +12,27 @@ use dray_e2e::wait;
 use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(60);
-/// 200 MB/s in 32 of 64 MiB.
+/// Load arguments: dirty 200 MB/s within 32 of 64 MiB.
 const BUSY: [&str; 4] = ["--mib=64", "--hot-mib=32", "--rate=200", "--threads=2"];
 const IN_THE_END: &str = "{ mode: precopy, timeout: 10s, downtimeBudget: 50ms, onTimeout: postcopy }";
 const AT_ONCE: &str = "{ mode: postcopy, timeout: 90s, downtimeBudget: 50ms }";
-/// Less than the task changes, and so little that what is left takes seconds.
+/// Link bandwidth below the task's dirty rate, and low enough that fetching the remaining pages takes
+/// seconds.
 const SLOW: &str = "60mbit";
 
 fn entered(migration: &Migration, phase: &str) -> bool {
     migration.history.iter().any(|time| time.phase == phase)
 }
 
-/// Begins a move, and waits until the task runs at the target and some of its memory is at the source.
+/// Starts a migration, and waits until the task runs on the target while some of its memory is still on the
+/// source.
 fn moved_in_part(cluster: &Cluster, scene: &Scene) -> Result<String> {
     let name = scene.begin(cluster)?;
-    wait::until("the task to run at its target", PATIENT, || {
+    wait::until("the task to resume on the target", PATIENT, || {
         let all = cluster.migrations()?;
         let migration = all.into_iter().find(|migration| migration.name == name);
         let phase = migration.map(|migration| migration.phase).unwrap_or_default();
-        ensure!(!["filled", "cleaned", "aborted"].contains(&phase.as_str()), "too late: it is {phase}");
+        ensure!(!["filled", "cleaned", "aborted"].contains(&phase.as_str()), "missed the post-copy phase: the migration is {phase}");
         Ok((phase == "resumed").then_some(()))
     })?;
     Ok(name)
@@ -83,7 +85,7 @@ fn a_source_that_fails_for_a_moment_costs_no_memory() -> Result<()> {
     })
 }
 
-/// Kills an agent while memory is fetched, and starts it again.
+/// Kills and restarts the agent on `side` during post-copy, and checks that the migration completes.
 fn agent_killed(side: Side) -> Result<()> {
     with("postcopy-killed", THREE, |cluster| {
         let mut scene = Scene::set(cluster, &BUSY, AT_ONCE)?;
@@ -123,7 +125,7 @@ fn a_source_that_is_lost_takes_the_memory_along() -> Result<()> {
         })?;
         let events = cluster.events()?;
         let why = format!("{} was lost before all of it had come", scene.source);
-        ensure!(events.iter().any(|event| event.message.contains(&why)), "nothing says {why:?}: {events:?}");
+        ensure!(events.iter().any(|event| event.message.contains(&why)), "no event contains {why:?}: {events:?}");
         cluster.up()?;
         expect(&cluster.migration_over(&name)?, "cleaned")?;
         cluster.running("load-0")?;

@@ -1,4 +1,4 @@
-//! PostgreSQL in a volume: what its clients were told is done is there after edits, outages, and the loss of its node.
+//! PostgreSQL on a volume: committed transactions survive manifest edits, outages, and the loss of the node.
 
 use crate::THREE;
 use anyhow::{Context as _, Result, ensure};
@@ -10,10 +10,10 @@ use dray_e2e::wait;
 use std::time::{Duration, Instant};
 
 const TASK: &str = "postgres-0";
-/// A database that starts, and looks through its log first.
+/// Long enough for PostgreSQL to start and replay its write-ahead log.
 const PATIENT: Duration = Duration::from_secs(60);
 
-/// The example, as users get it, with these replacements.
+/// Returns `examples/postgres.yaml` with the text replacements in `edits` applied.
 fn manifest(edits: &[(&str, &str)]) -> Result<String> {
     let text = std::fs::read_to_string(repository().join("examples/postgres.yaml"))?;
     edits.iter().try_fold(hurried(&text), |text, (old, new)| {
@@ -22,7 +22,7 @@ fn manifest(edits: &[(&str, &str)]) -> Result<String> {
     })
 }
 
-/// Has 100 transactions done, once it answers. The client is told that all of them are.
+/// Waits until PostgreSQL responds, commits 100 transactions, and returns that number.
 fn work(stage: &Stage<'_>) -> Result<u64> {
     let host = format!("-h {} -U postgres", stage.ip()?);
     stage.answers(&format!("psql {host} -c 'SELECT 1'"))?;
@@ -30,11 +30,11 @@ fn work(stage: &Stage<'_>) -> Result<u64> {
     Ok(100)
 }
 
-/// All that was promised is there, and nothing else.
+/// Checks that the database is consistent and has exactly `promised` transactions.
 fn has_exactly(stage: &Stage<'_>, promised: u64, after: &str) -> Result<()> {
     let books = books(stage)?;
     let is_right = books.balance && books.checksum_failures == 0 && books.transactions == promised;
-    ensure!(is_right, "after {after}: {promised} transactions were promised; {books:?}");
+    ensure!(is_right, "after {after}: expected a consistent database with {promised} transactions, got {books:?}");
     Ok(())
 }
 
@@ -56,7 +56,7 @@ fn it_keeps_its_promises_through_ten_edits_and_a_night_at_zero() -> Result<()> {
             let zone = format!("env: [{{ name: TZ, value: 'UTC+{edit}' }}]\n        user:");
             let edits =
                 [("terminationGracePeriod: 30s", &*grace), ("memory: 512Mi", &*memory), ("user:", &*zone)];
-            // Two of three edits change what a running container can take over.
+            // Two out of three edits change only fields that can be applied to a running container.
             let edits = if edit % 3 == 0 { &edits[..] } else { &edits[..2] };
             apply(cluster, &manifest(edits)?)?;
             promised += work(&stage)?;
@@ -66,7 +66,7 @@ fn it_keeps_its_promises_through_ten_edits_and_a_night_at_zero() -> Result<()> {
             cluster.ctl(&["scale", "postgres", "--replicas", replicas, "--wait", "--timeout", "60s"])?;
         }
         promised += work(&stage)?;
-        has_exactly(&stage, promised, "a night at zero")?;
+        has_exactly(&stage, promised, "scaling to zero and back")?;
         check_files(&stage)
     })
 }
@@ -88,10 +88,10 @@ fn it_works_on_while_its_node_is_cut_off_for_a_minute() -> Result<()> {
         while since.elapsed() < Duration::from_secs(60) {
             promised += work(&stage)?;
         }
-        ensure!(cluster.task(TASK)?.phase == "unknown", "nobody noticed");
+        ensure!(cluster.task(TASK)?.phase == "unknown", "the schedulers didn't detect the partition");
         cluster.cut_off(&before.node, false)?;
-        let after = wait::until("its node to be back", PATIENT, || Ok(Some(cluster.running(TASK)?)))?;
-        ensure!((after.epoch, after.restarts) == (before.epoch, 0), "it was started anew: {after:?}");
+        let after = wait::until("the task's node to reconnect", PATIENT, || Ok(Some(cluster.running(TASK)?)))?;
+        ensure!((after.epoch, after.restarts) == (before.epoch, 0), "the task was restarted: {after:?}");
         promised += work(&stage)?;
         has_exactly(&stage, promised, "a minute without schedulers")
     })
@@ -109,16 +109,16 @@ fn it_goes_on_from_its_second_copy_when_its_node_never_returns() -> Result<()> {
             Ok(cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at))
         };
         let covered = work(&stage)?;
-        // The state that is copied next may have been taken before.
+        // Wait for two replications: the next snapshot to arrive may predate the transactions.
         for _copy in 0..2 {
             let last = copied()?;
-            wait::until("a newer copy", PATIENT, || Ok(copied()?.filter(|at| Some(at) != last.as_ref())))?;
+            wait::until("a newer volume replica", PATIENT, || Ok(copied()?.filter(|at| Some(at) != last.as_ref())))?;
         }
         let promised = covered + work(&stage)?;
         let home = cluster.running(TASK)?.node;
         ensure!(cluster.task(CLIENT)?.node != home, "the client is on {home}, too");
         cluster.power_off(&home)?;
-        wait::settled("it to run elsewhere", PATIENT, || {
+        wait::settled("the task to run on another node", PATIENT, || {
             let task = cluster.task(TASK)?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
@@ -126,7 +126,7 @@ fn it_goes_on_from_its_second_copy_when_its_node_never_returns() -> Result<()> {
         stage.answers(&format!("psql -h {} -U postgres -c 'SELECT 1'", stage.ip()?))?;
         let books = books(&stage)?;
         let has_enough = (covered..=promised).contains(&books.transactions);
-        ensure!(books.balance && has_enough, "{covered} were copied, {promised} promised: {books:?}");
+        ensure!(books.balance && has_enough, "{covered} transactions were replicated and {promised} committed, got {books:?}");
         check_files(&stage)?;
         cluster.up()
     })

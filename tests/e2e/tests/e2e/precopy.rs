@@ -1,5 +1,5 @@
-//! Memory and files go over while the task runs: whatever happens on the way, it runs exactly once, every byte of it is
-//! right, and it has its processor time back.
+//! Pre-copy migration: memory and files are copied while the task runs. Whatever fails, the task runs exactly
+//! once, its data is intact, and its CPU quota is restored.
 
 use crate::{QUORUM, THREE};
 use anyhow::{Context, Result, bail, ensure};
@@ -14,13 +14,15 @@ use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(30);
 const SOON: Duration = Duration::from_secs(60);
-/// 30 MB/s in 32 of 128 MiB, and files.
+/// Load arguments: dirty 30 MB/s within 32 of 128 MiB, and write files.
 const BUSY: [&str; 4] = ["--mib=128", "--hot-mib=32", "--rate=30", "--files=/var/load"];
-/// 10 MB/s in 8 of 32 MiB, and files. For tests of failures during a move, which need little memory to copy.
+/// Load arguments: dirty 10 MB/s within 8 of 32 MiB, and write files. For failure tests, which need little
+/// memory to copy.
 const STEADY: [&str; 4] = ["--mib=32", "--hot-mib=8", "--rate=10", "--files=/var/load"];
 const POLICY: &str = "{ mode: precopy, timeout: 40s, downtimeBudget: 200ms }";
 
-/// A busy task, a node to move it to, and clients on that node and on a third.
+/// Test fixture: a load task on the source node, a target node, and clients on the target and on a third
+/// node.
 pub(crate) struct Scene {
     pub(crate) source: String,
     pub(crate) target: String,
@@ -53,7 +55,8 @@ impl Scene {
         cluster.migrate("load-0", &self.target)
     }
 
-    /// It runs once, where the migration's end says, as the same processes, with all it had.
+    /// Waits for the migration to finish. Checks that the task runs exactly once on the node that the final
+    /// phase implies, without a restart, and with its data and CPU quota intact.
     pub(crate) fn outcome(&mut self, cluster: &Cluster, name: &str) -> Result<Migration> {
         let migration = cluster.migration_over(name)?;
         self.counting.goes_on(PATIENT)?;
@@ -61,12 +64,12 @@ impl Scene {
         let (node, epochs) = match migration.phase.as_str() {
             "cleaned" => (&self.target, 1),
             "aborted" => (&self.source, 0),
-            other => bail!("{name} ended as {other}"),
+            other => bail!("{name} finished in unexpected phase {other}"),
         };
         ensure!(task.node == *node, "{name} {}, but the task is on {}", migration.phase, task.node);
         ensure!(task.epoch == self.before.epoch + epochs && task.restarts == 0, "{task:?}");
         self.load.check().with_context(|| format!("{name} {}", migration.phase))?;
-        wait::settled("its processor time", PATIENT, || {
+        wait::settled("the task's CPU quota to be restored", PATIENT, || {
             let quota = cluster.cpu_quota("load-0")?;
             ensure!(quota == self.quota, "{quota:?} instead of {:?}", self.quota);
             Ok(())
@@ -77,12 +80,12 @@ impl Scene {
 
     pub(crate) fn end(self) -> Result<()> {
         let tally = self.counting.stop();
-        ensure!(tally.errors.is_empty() && tally.last == tally.requests, "the counter: {tally:?}");
+        ensure!(tally.errors.is_empty() && tally.last == tally.requests, "client errors or wrong count: {tally:?}");
         Ok(())
     }
 }
 
-/// One of the two nodes.
+/// The source or the target node of a migration.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Side {
     Source,
@@ -101,12 +104,12 @@ fn little_is_left_for_the_freeze() -> Result<()> {
         let name = scene.begin(cluster)?;
         let migration = scene.outcome(cluster, &name)?;
         expect(&migration, "cleaned")?;
-        ensure!(!migration.rounds.is_empty(), "no rounds: {migration:?}");
+        ensure!(!migration.rounds.is_empty(), "no pre-copy rounds: {migration:?}");
         let first = migration.rounds[0].sent_bytes;
         ensure!(first > 128 << 20, "{first} bytes in the first round");
-        ensure!(migration.frozen_bytes < first / 2, "{} bytes while it was frozen", migration.frozen_bytes);
+        ensure!(migration.frozen_bytes < first / 2, "{} bytes sent during the freeze", migration.frozen_bytes);
         for phase in ["preCopy", "frozen", "committed", "resumed"] {
-            ensure!(migration.history.iter().any(|time| time.phase == phase), "never {phase}");
+            ensure!(migration.history.iter().any(|time| time.phase == phase), "the migration never entered phase {phase}");
         }
         scene.end()
     })
@@ -123,9 +126,9 @@ fn memory_goes_over_several_connections() -> Result<()> {
         let name = scene.begin(cluster)?;
         let migration = scene.outcome(cluster, &name)?;
         expect(&migration, "cleaned")?;
-        ensure!(migration.bytes > 128 << 20, "{} bytes of twice 64 MiB", migration.bytes);
+        ensure!(migration.bytes > 128 << 20, "only {} bytes sent for two processes of 64 MiB each", migration.bytes);
         let log = cluster.log(&scene.source)?;
-        ensure!(log.contains("a further connection"), "it was always one connection");
+        ensure!(log.contains("a further connection"), "the migration used only one connection");
         for target in [scene.source.clone(), scene.target.clone()] {
             cluster.moved("load-0", &target)?;
             scene.load.check().with_context(|| format!("on {target}"))?;
@@ -134,13 +137,13 @@ fn memory_goes_over_several_connections() -> Result<()> {
     })
 }
 
-/// Holds a migration at a point, kills that side's agent there and starts it again.
+/// Pauses a migration at `point`, kills and restarts the agent on `side`, and checks the outcome.
 fn agent_killed_at(cluster: &Cluster, scene: &mut Scene, side: Side, point: Point) -> Result<Migration> {
     let held = cluster.failpoint(scene.node(side), point, Action::Pause)?;
     let name = scene.begin(cluster)?;
     held.reached().with_context(|| format!("{side:?} at {point:?}"))?;
     cluster.kill(scene.node(side))?;
-    // The agent's successor is not to be held.
+    // Remove the failpoint, so that the restarted agent doesn't pause.
     drop(held);
     cluster.up()?;
     scene.outcome(cluster, &name)
@@ -166,7 +169,7 @@ fn an_agent_is_killed_while_memory_goes_over() -> Result<()> {
                 scene.outcome(cluster, &name).with_context(|| format!("{side:?} at {point:?}"))?;
             expect(&migration, "aborted").with_context(|| format!("{side:?} at {point:?}"))?;
         }
-        cluster.moved("load-0", &scene.target).context("after all of them")?;
+        cluster.moved("load-0", &scene.target).context("failed to migrate after the agent crashes")?;
         scene.load.check()?;
         scene.end()
     })
@@ -178,7 +181,7 @@ fn the_sources_agent_is_killed_when_all_is_dumped() -> Result<()> {
         let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
         let migration = agent_killed_at(cluster, &mut scene, Side::Source, Point::SourceFrozen)?;
         expect(&migration, "aborted")?;
-        cluster.moved("load-0", &scene.target).context("a second try")?;
+        cluster.moved("load-0", &scene.target).context("failed to retry the migration")?;
         scene.load.check()?;
         scene.end()
     })
@@ -190,7 +193,7 @@ fn the_targets_agent_is_killed_when_all_is_restored() -> Result<()> {
         let mut scene = Scene::set(cluster, &STEADY, POLICY)?;
         let migration = agent_killed_at(cluster, &mut scene, Side::Target, Point::TargetRestored)?;
         if migration.phase == "aborted" {
-            cluster.moved("load-0", &scene.target).context("a second try")?;
+            cluster.moved("load-0", &scene.target).context("failed to retry the migration")?;
             scene.load.check()?;
         }
         scene.end()
@@ -203,7 +206,7 @@ fn the_targets_agent_is_killed_while_memory_is_filled() -> Result<()> {
         let mut scene = Scene::set(cluster, &BUSY, POLICY)?;
         let migration = agent_killed_at(cluster, &mut scene, Side::Target, Point::TargetFilling)?;
         expect(&migration, "cleaned")?;
-        cluster.moved("load-0", &scene.source).context("and back")?;
+        cluster.moved("load-0", &scene.source).context("failed to migrate back")?;
         scene.load.check()?;
         scene.end()
     })
@@ -233,15 +236,15 @@ fn the_network_is_cut_while_memory_goes_over() -> Result<()> {
         let held = cluster.failpoint(&scene.source, Point::SourcePreCopy, Action::Pause)?;
         let name = scene.begin(cluster)?;
         held.reached()?;
-        // The client on the target is cut off, too.
+        // The partition would also cut off the client on the target, so reconnect from the source.
         scene.load = cluster.load("load-0", &scene.source)?;
         let cut = Cut::between(cluster, &scene.target, &scene.source)?;
         drop(held);
         let migration = scene.outcome(cluster, &name)?;
         expect(&migration, "aborted")?;
         drop(cut);
-        cluster.apply(&load("load", 1, &STEADY, 320, POLICY)).context("give it more time")?;
-        cluster.moved("load-0", &scene.target).context("a second try")?;
+        cluster.apply(&load("load", 1, &STEADY, 320, POLICY)).context("failed to raise the migration timeout")?;
+        cluster.moved("load-0", &scene.target).context("failed to retry the migration")?;
         scene.load.check()?;
         scene.end()
     })
@@ -267,7 +270,7 @@ fn a_step_that_fails_leaves_the_task_as_it_was() -> Result<()> {
             expect(&migration, "aborted").with_context(|| format!("{point:?}"))?;
             ensure!(migration.failure.contains("failpoint"), "{point:?}: {:?}", migration.failure);
         }
-        cluster.moved("load-0", &scene.target).context("after all failures")?;
+        cluster.moved("load-0", &scene.target).context("failed to migrate after the injected failures")?;
         scene.load.check()?;
         scene.end()
     })
@@ -288,7 +291,7 @@ fn a_migration_is_cancelled_while_memory_goes_over() -> Result<()> {
     })
 }
 
-/// Changes far more than may be sent.
+/// Load arguments that dirty memory far faster than the bandwidth limit allows sending it.
 const TOO_BUSY: [&str; 3] = ["--mib=64", "--rate=200", "--threads=2"];
 
 #[test]
@@ -297,21 +300,21 @@ fn a_task_that_changes_too_much_is_slowed_down() -> Result<()> {
         let policy = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 20Mi }";
         let mut scene = Scene::set(cluster, &TOO_BUSY, policy)?;
         let migration = agent_killed_at(cluster, &mut scene, Side::Source, Point::SourceThrottled)?;
-        expect(&migration, "aborted").context("killed while it was slowed down")?;
+        expect(&migration, "aborted").context("the source agent was killed while the task was throttled")?;
         let name = scene.begin(cluster)?;
         let migration = scene.outcome(cluster, &name)?;
         expect(&migration, "cleaned")?;
-        ensure!(migration.throttle_percent > 0, "it wasn't slowed down: {migration:?}");
+        ensure!(migration.throttle_percent > 0, "the task wasn't throttled: {migration:?}");
         let before = scene.load.writes()?;
-        wait::settled("its old speed", PATIENT, || {
+        wait::settled("the task to regain its write rate", PATIENT, || {
             let (from, began) = (scene.load.writes()?, std::time::Instant::now());
             std::thread::sleep(Duration::from_millis(500));
             let pages = scene.load.writes()? - from;
-            // At 200 MB/s these would be 48,000 a second, on a machine with nothing else to do.
+            // On an idle machine, 200 MB/s would be 48,000 pages per second.
             ensure!(pages > 2_000, "{pages} pages in {:?}", began.elapsed());
             Ok(())
         })?;
-        ensure!(scene.load.writes()? > before, "it stands still");
+        ensure!(scene.load.writes()? > before, "the task has stopped writing");
         scene.end()
     })
 }
@@ -329,12 +332,12 @@ fn what_does_not_converge_in_time_is_called_off_or_forced() -> Result<()> {
         let name = scene.begin(cluster)?;
         let migration = scene.outcome(cluster, &name)?;
         expect(&migration, "cleaned")?;
-        ensure!(migration.forced, "it wasn't forced: {migration:?}");
+        ensure!(migration.forced, "the migration wasn't forced: {migration:?}");
         scene.end()
     })
 }
 
-/// 16 MiB of files, written anew several times a second.
+/// Load arguments: rewrite 16 MiB of files several times per second.
 const BUSY_FILES: [&str; 3] = ["--mib=2", "--files=/var/load", "--file-kib=256"];
 
 #[test]
@@ -344,15 +347,15 @@ fn a_task_that_writes_too_many_files_is_called_off_for_that_or_slowed_down() -> 
         let mut scene = Scene::set(cluster, &BUSY_FILES, never)?;
         let name = scene.begin(cluster)?;
         let migration = scene.outcome(cluster, &name)?;
-        expect(&migration, "aborted").context("the first round takes longer than there is time")?;
+        expect(&migration, "aborted").context("the first pre-copy round should exceed the timeout")?;
         ensure!(migration.failure.contains("most of it is for files: "), "{}", migration.failure);
-        // Less than it writes even on a busy machine.
+        // The bandwidth limit is below the task's write rate, even on a busy machine.
         let slowly = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 8Mi }";
         cluster.apply(&load("load", 1, &BUSY_FILES, 320, slowly))?;
         let name = scene.begin(cluster)?;
         let migration = scene.outcome(cluster, &name)?;
         expect(&migration, "cleaned")?;
-        ensure!(migration.throttle_percent > 0, "it wasn't slowed down: {migration:?}");
+        ensure!(migration.throttle_percent > 0, "the task wasn't throttled: {migration:?}");
         scene.end()
     })
 }
@@ -370,7 +373,7 @@ fn two_tasks_that_talk_move_as_one_or_not_at_all() -> Result<()> {
         ))?;
         let tasks = [cluster.running("load-0")?, cluster.running("load-1")?];
         let free = cluster.node_names().into_iter().find(|node| tasks.iter().all(|task| task.node != *node));
-        let target = free.context("a node without tasks")?;
+        let target = free.context("no node without tasks")?;
         let mut clients = [cluster.load("load-0", &target)?, cluster.load("load-1", &target)?];
         for (client, peer) in clients.iter_mut().zip(tasks.iter().rev()) {
             let said = client.ask(&format!("talk {}:{}", peer.ip, dray_e2e::load::ECHO_LINES))?;
@@ -379,20 +382,20 @@ fn two_tasks_that_talk_move_as_one_or_not_at_all() -> Result<()> {
         let group = ["migrate", "load-0", "load-1", "--group", "--to", &target, "--wait", "--timeout", "60s"];
         let failing = cluster.failpoint(&target, Point::TargetRestored, Action::Fail)?;
         let output = cluster.ctl_output(&group, b"")?;
-        ensure!(!output.status.success(), "it moved: {output:?}");
+        ensure!(!output.status.success(), "the group migrated despite the failpoint: {output:?}");
         failing.reached()?;
         drop(failing);
         for before in &tasks {
             let after = cluster.running(&before.name)?;
             ensure!(after.node == before.node && after.epoch == before.epoch, "{before:?} became {after:?}");
         }
-        clients.iter_mut().try_for_each(Load::check).context("none moved")?;
+        clients.iter_mut().try_for_each(Load::check).context("state check failed after the group was aborted")?;
         cluster.ctl(&group)?;
         for before in &tasks {
             let after = cluster.running(&before.name)?;
             ensure!(after.node == target && after.restarts == 0, "{before:?} became {after:?}");
         }
-        clients.iter_mut().try_for_each(Load::check).context("both moved")
+        clients.iter_mut().try_for_each(Load::check).context("state check failed after the group migrated")
     })
 }
 
@@ -411,7 +414,7 @@ fn a_dry_run_touches_nothing() -> Result<()> {
         let said = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
         ensure!(said.contains("the target could not be asked"), "{said}");
         drop(cut);
-        ensure!(look()? == before, "something changed");
+        ensure!(look()? == before, "the dry run changed the task or created a migration");
         scene.load.check()?;
         cluster.audit()?;
         let waiting = cluster.connected("load-0", dray_e2e::load::UNSERVED, &scene.target)?;
@@ -419,7 +422,7 @@ fn a_dry_run_touches_nothing() -> Result<()> {
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         ensure!(
             said.contains("doesn't accept the 1 connections"),
-            "{said:?} doesn't name what is in the way"
+            "{said:?} doesn't name the blocker"
         );
         drop(waiting);
         scene.end()
@@ -440,20 +443,20 @@ fn migrations_wait_for_their_turn() -> Result<()> {
         let names: Vec<String> =
             tasks.iter().map(|task| cluster.migrate(&task.name, &other)).collect::<Result<_>>()?;
         let mut most = 0;
-        wait::settled("all to have moved", SOON, || {
+        wait::settled("all migrations to finish", SOON, || {
             let all: Vec<Migration> =
                 cluster.migrations()?.into_iter().filter(|m| names.contains(&m.name)).collect();
             let under_way = |m: &&Migration| !["requested", "resumed", "cleaned"].contains(&m.phase.as_str());
             most = most.max(all.iter().filter(under_way).count());
-            ensure!(all.iter().all(Migration::is_over), "not yet");
+            ensure!(all.iter().all(Migration::is_over), "some migrations are still in progress");
             ensure!(all.iter().all(|m| m.phase == "cleaned"), "{all:?}");
             Ok(())
         })?;
-        ensure!((1..=2).contains(&most), "{most} at once");
+        ensure!((1..=2).contains(&most), "{most} concurrent migrations, expected 1 or 2");
         Ok(())
     })
 }
 
 fn elsewhere(cluster: &Cluster, home: &str) -> Result<String> {
-    cluster.node_names().into_iter().find(|node| node != home).context("a second node")
+    cluster.node_names().into_iter().find(|node| node != home).context("no second node")
 }

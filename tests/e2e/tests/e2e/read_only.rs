@@ -1,4 +1,4 @@
-//! A volume that one container of a task may only read.
+//! Read-only volume mounts.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};

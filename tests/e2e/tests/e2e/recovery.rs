@@ -1,4 +1,4 @@
-//! Daemons and nodes that die, and nodes that are emptied.
+//! Recovery from daemon crashes and node failures, and node drains.
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
@@ -8,7 +8,7 @@ use dray_e2e::manifest::{COUNT, redis, shell};
 use dray_e2e::{process, wait};
 use std::time::{Duration, Instant};
 
-/// A lost node's tasks run elsewhere after the node's timeout and its lease.
+/// Maximum time until a lost node's tasks run on another node. Covers the node timeout and the lease.
 const FAILOVER: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(30);
 
@@ -23,16 +23,16 @@ fn an_agent_that_is_killed_adopts_its_containers() -> Result<()> {
         let before = cluster.processes_of("redis-0")?;
         for _ in 0..3 {
             cluster.kill(&task.node)?;
-            client.goes_on(SOON).context("without the agent")?;
+            client.goes_on(SOON).context("client stalled while the agent was down")?;
             cluster.up()?;
-            ensure!(cluster.processes_of("redis-0")? == before, "not the same processes");
+            ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
         }
         cluster.audit()?;
-        ensure!(cluster.task("redis-0")?.restarts == 0, "it was restarted");
-        cluster.moved("redis-0", &watcher).context("an adopted container moves")?;
+        ensure!(cluster.task("redis-0")?.restarts == 0, "the task was restarted");
+        cluster.moved("redis-0", &watcher).context("failed to migrate the adopted container")?;
         client.goes_on(SOON)?;
         let tally = client.stop();
-        ensure!(tally.errors.is_empty(), "the client: {:?}", tally.errors);
+        ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
     })
 }
@@ -45,17 +45,17 @@ fn a_shim_that_is_slow_to_answer_is_not_taken_for_dead() -> Result<()> {
         let task = cluster.running("redis-0")?;
         let client = cluster.count("redis-0", &task.node)?;
         let before = cluster.processes_of("redis-0")?;
-        let shim = cluster.shims_of(&task.node, "redis-0")?.pop().context("its shim")?;
+        let shim = cluster.shims_of(&task.node, "redis-0")?.pop().context("the task has no shim")?;
         let stopped = process::Stopped::stop(shim)?;
         cluster.kill(&task.node)?;
         cluster.up()?;
         cluster.finds_silent(&task.node)?;
-        client.goes_on(SOON).context("without its shim")?;
+        client.goes_on(SOON).context("client stalled while the shim was stopped")?;
         drop(stopped);
         cluster.audit()?;
-        ensure!(cluster.processes_of("redis-0")? == before, "not the same processes");
-        ensure!(cluster.running("redis-0")?.restarts == 0, "it was restarted");
-        // Whoever follows it now hears of its end.
+        ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
+        ensure!(cluster.running("redis-0")?.restarts == 0, "the task was restarted");
+        // The delete completes only if the agent watches the shim again and sees the container exit.
         cluster.ctl(&["delete", "workload", "redis", "--wait", "--timeout", "30s"])?;
         let tally = client.stop();
         ensure!(tally.requests > 0, "{tally:?}");
@@ -70,21 +70,21 @@ fn a_full_disk_ends_no_container() -> Result<()> {
         cluster.apply(&shell("logs", 1, COUNT))?;
         let task = cluster.running("logs-0")?;
         let pids = cluster.processes_of("logs-0")?;
-        let init = pids.values().flatten().min().copied().context("its init")?;
+        let init = pids.values().flatten().min().copied().context("the task has no init process")?;
         let full = Full::of(&cluster.data_dir(&task.node)?)?;
         let (before, written) = (lines(cluster)?, process::written_bytes(init)?);
-        // More than the shim may have had room for.
-        wait::settled("it to write on", SOON, || {
-            ensure!(process::written_bytes(init)? > written + 200, "not yet");
+        // Let the task write more than the shim may still have had disk space for.
+        wait::settled("the task to keep writing", SOON, || {
+            ensure!(process::written_bytes(init)? > written + 200, "too few bytes written");
             Ok(())
         })?;
         drop(full);
-        wait::settled("its log to grow again", SOON, || {
+        wait::settled("the task's log to grow again", SOON, || {
             let now = lines(cluster)?;
             ensure!(now > before, "{now} lines after {before}");
             Ok(())
         })?;
-        ensure!(cluster.task("logs-0")?.restarts == 0, "it was restarted");
+        ensure!(cluster.task("logs-0")?.restarts == 0, "the task was restarted");
         cluster.audit()
     })
 }
@@ -107,10 +107,10 @@ fn all_schedulers_are_killed_and_restarted() -> Result<()> {
         for scheduler in ["scheduler-1", "scheduler-2", "scheduler-3"] {
             cluster.kill(scheduler)?;
         }
-        // Longer than any lease: containers must not notice that nobody is there.
+        // The outage outlasts any lease, and must still not affect the containers.
         let outage = Instant::now();
         while outage.elapsed() < Duration::from_secs(12) {
-            client.goes_on(Duration::from_secs(2)).context("without schedulers")?;
+            client.goes_on(Duration::from_secs(2)).context("client stalled while the schedulers were down")?;
         }
         cluster.up()?;
         let placed = |tasks: &[dray_e2e::view::Task]| -> Vec<_> {
@@ -123,7 +123,7 @@ fn all_schedulers_are_killed_and_restarted() -> Result<()> {
         cluster.ctl(&["scale", "workload", "redis", "--replicas", "4", "--wait", "--timeout", "30s"])?;
         client.goes_on(SOON)?;
         let tally = client.stop();
-        ensure!(tally.errors.is_empty(), "the client: {:?}", tally.errors);
+        ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
     })
 }
@@ -137,7 +137,7 @@ fn the_tasks_of_a_dead_node_run_elsewhere() -> Result<()> {
             (0..3).map(|slot| cluster.running(&format!("counter-{slot}"))).collect::<Result<_>>()?;
         let dead = before[0].node.clone();
         cluster.power_off(&dead)?;
-        wait::settled("everything to run on the other nodes", FAILOVER, || {
+        wait::settled("all tasks to run on the other nodes", FAILOVER, || {
             for task in cluster.tasks()? {
                 ensure!(task.phase == "running" && task.node != dead, "{task:?}");
             }
@@ -145,15 +145,15 @@ fn the_tasks_of_a_dead_node_run_elsewhere() -> Result<()> {
         })?;
         for old in &before {
             let new = cluster.task(&old.name)?;
-            ensure!(new.ip == old.ip, "{} has another address", old.name);
+            ensure!(new.ip == old.ip, "the IP address of {} changed", old.name);
             ensure!((new.node == old.node) == (new.epoch == old.epoch), "{old:?} became {new:?}");
         }
-        // It comes back, with containers on its disk that it may no longer run.
+        // The node rejoins with stale containers on its disk, which it must not run.
         cluster.up()
     })
 }
 
-/// A task that waits for its node would wait for ever.
+/// Unless its dead node is deleted, a task with `onNodeLoss: wait` waits forever.
 #[test]
 fn a_dead_node_is_deleted_and_comes_back_as_a_new_one() -> Result<()> {
     with("node-deleted", QUORUM, |cluster| {
@@ -169,13 +169,13 @@ fn a_dead_node_is_deleted_and_comes_back_as_a_new_one() -> Result<()> {
             Ok(())
         })?;
         cluster.ctl(&["delete", "node", &dead, "--force", "--wait", "--timeout", "30s"])?;
-        ensure!(cluster.nodes()?.iter().all(|node| node.name != dead), "{dead} is still there");
+        ensure!(cluster.nodes()?.iter().all(|node| node.name != dead), "node {dead} still exists");
         wait::settled("the task to run elsewhere", SOON, || {
             let task = cluster.task("db-0")?;
             ensure!(task.phase == "running" && task.node != dead, "{task:?}");
             Ok(())
         })?;
-        // The audit finds what it doesn't remove.
+        // The final audit catches any container that the rejoining node fails to remove.
         cluster.up()?;
         ensure!(cluster.nodes()?.len() == 3, "{:?}", cluster.nodes()?);
         Ok(())
@@ -191,14 +191,14 @@ fn a_node_that_is_cut_off_stops_before_others_take_over() -> Result<()> {
         cluster.ctl(&["local", "cut", &home])?;
         wait::settled("the task to run elsewhere", FAILOVER, || {
             let running = cluster.runs_on("counter-0")?;
-            assert!(running.len() <= 1, "it runs on {running:?} at once");
-            ensure!(running.first().is_some_and(|node| *node != home), "it runs on {running:?}");
+            assert!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");
+            ensure!(running.first().is_some_and(|node| *node != home), "the task runs on {running:?}");
             Ok(())
         })?;
         cluster.ctl(&["local", "join", &home])?;
         for _ in 0..40 {
             let running = cluster.runs_on("counter-0")?;
-            ensure!(running.len() <= 1, "it runs on {running:?} at once");
+            ensure!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
@@ -230,17 +230,17 @@ fn a_node_is_drained_and_filled_again_without_a_restart() -> Result<()> {
         for client in clients {
             client.goes_on(SOON)?;
             let tally = client.stop();
-            ensure!(tally.errors.is_empty(), "a client: {:?}", tally.errors);
+            ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         }
         Ok(())
     })
 }
 
-/// A cordoned node takes no new tasks.
+/// Scales up and checks that the cordoned node gets no new tasks.
 fn stays_empty(cluster: &Cluster, node: &str) -> Result<()> {
     cluster.ctl(&["scale", "workload", "redis", "--replicas", "6", "--wait", "--timeout", "30s"])?;
     let nodes = cluster.nodes()?;
-    let drained = nodes.iter().find(|n| n.name == node).context("the node is gone")?;
+    let drained = nodes.iter().find(|n| n.name == node).context("node not found")?;
     ensure!(drained.cordoned && drained.tasks == 0, "{drained:?}");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Images come from real registries and go to them, whatever those do wrong, and other tools understand them.
+//! Pulling from and pushing to real registries, including faulty ones, and interoperability with other image
+//! tools.
 
 use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
@@ -34,9 +35,10 @@ fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
         )?;
         refuses(cluster, "apply -f -", &with_policy(&shop, "never"), &["no node has"])?;
         says(cluster, "apply -f - --dry-run", &shop, &["created (dry run)", "would be pulled"])?;
-        ensure!(cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(), "a workload was written");
+        ensure!(cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(), "a rejected or dry-run apply created a workload");
 
-        // The node that pulls sends slowly, so the others are seen to wait. None of them asks the registry.
+        // Throttle the links, so that the other nodes visibly wait for the node that pulled the image. None
+        // of them contacts the registry.
         let slow = Shaped::all(cluster, "1mbit")?;
         says(
             cluster,
@@ -51,10 +53,10 @@ fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
         plain.put_image("shop:1.0", &[&base, &version("two")?])?;
         says(cluster, "restart shop --wait --timeout 90s", "", &[])?;
         says(cluster, "exec shop-2 cat /version", "", &["two"])?;
-        ensure!(plain.sent_bytes()? < 2 * base.blob.len(), "the registry has sent the base more than once");
+        ensure!(plain.sent_bytes()? < 2 * base.blob.len(), "the registry sent the base layer more than once");
         let found =
             sh(cluster.dir(), &format!("grep -rlsF -D skip --exclude-dir=pins {PASSWORD} . || true"))?;
-        ensure!(found.is_empty(), "the password is in {found}");
+        ensure!(found.is_empty(), "the password is stored in plain text in {found}");
 
         drop((plain, private));
         cluster.daemon_names().iter().try_for_each(|daemon| cluster.kill(daemon))?;
@@ -67,7 +69,7 @@ fn apply_pulls_once_with_a_login_and_then_needs_no_registry() -> Result<()> {
         )?;
         refuses(cluster, &format!("image pull {host}/shop:1.0"), "", &["can't be reached"])?;
         says(cluster, &format!("registry logout {host}"), "", &["other settings stay"])?;
-        ensure!(!cluster.ctl(&["registry", "list"])?.contains(USER), "the login is still there");
+        ensure!(!cluster.ctl(&["registry", "list"])?.contains(USER), "the credentials remain after logout");
         Ok(())
     })
 }
@@ -107,12 +109,12 @@ fn a_cron_job_that_always_pulls_runs_the_newest_image() -> Result<()> {
         registry.put_image("app:1", &[&base, &version("two")?])?;
         wait::settled("a run of the new image", SOON, || says(cluster, "logs tick-0", "", &["two"]))?;
         drop(registry);
-        wait::settled("a run to be left out", SOON, || says(cluster, "get events", "", &["failed to pull"]))?;
+        wait::settled("a run to be skipped", SOON, || says(cluster, "get events", "", &["failed to pull"]))?;
         says(cluster, "delete tick", "", &[])
     })
 }
 
-/// Follows the advice of the errors until the cluster is logged in.
+/// Logs the cluster in to the registry step by step, following the hint in each error message.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
     refuses(cluster, "apply -f -", manifest, &["stdin:10", "isn't trusted", "--authority"])?;
     says(cluster, &format!("registry login {host} --authority {}/registry.pem", dir.display()), "", &[])?;
@@ -151,10 +153,10 @@ fn a_pull_outlasts_a_bad_registry_or_leaves_nothing() -> Result<()> {
         )?;
         registry.put_image("swelling:1", &[&Layer::made_by("yes | head -c 30M >file")?])?;
         refuses(cluster, &format!("image pull {host}/swelling:1"), "", &["disk is full", "image prune"])?;
-        wait::settled("the store to be empty", SOON, || {
+        wait::settled("the image store to be empty", SOON, || {
             let left =
                 sh(&cluster.data_dir("node-1")?.join("images"), "find blobs/sha256 layers tmp -mindepth 1")?;
-            ensure!(left.is_empty(), "it has {left}");
+            ensure!(left.is_empty(), "the image store still contains {left}");
             Ok(())
         })?;
 
@@ -164,7 +166,7 @@ fn a_pull_outlasts_a_bad_registry_or_leaves_nothing() -> Result<()> {
         ensure!(matches!(offsets[..], [0, 0, 0, 0, cut, stalled] if 0 < cut && cut < stalled), "{offsets:?}");
         says(cluster, &format!("run --rm {host}/app:1 cat /version"), "", &["one"])?;
 
-        // Neither of these hosts exists.
+        // Neither host exists, so the pulls must use the proxy and the mirror.
         says(cluster, &format!("registry login far.invalid --plain-http --proxy http://{host}"), "", &[])?;
         says(
             cluster,
@@ -190,13 +192,14 @@ fn images_are_chosen_verified_and_shared_with_other_tools() -> Result<()> {
         let image = registry.put_image("app:1", &[&base, &version("one")?])?;
         let login = format!("registry login {host} --plain-http -u {USER} --password-stdin");
         says(cluster, &login, PASSWORD, &["has asked for no password"])?;
-        // Three nodes keep an image. The fourth takes the layers from them, too, when it pulls.
+        // An image is replicated to three nodes. When the fourth pulls it, the layers come from those nodes,
+        // not the registry.
         for node in cluster.node_names() {
             says(cluster, &format!("image pull {host}/app:1 --node {node}"), "", &["pulled"])?;
         }
         ensure!(
             registry.sent_bytes()? < 2 * base.blob.len(),
-            "the registry has sent the base more than once"
+            "the registry sent the base layer more than once"
         );
         platforms(cluster, &registry, &image)?;
         tools(cluster, &registry, dir.path())?;
@@ -210,7 +213,8 @@ fn images_are_chosen_verified_and_shared_with_other_tools() -> Result<()> {
     })
 }
 
-/// An index is pulled by its digest, and reaches all nodes. One without this processor is refused.
+/// Checks that a multi-platform index can be pulled by digest and reaches all nodes, and that an index
+/// without the host's architecture is rejected.
 fn platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()> {
     let (mut ours, mut foreign) = (image.clone(), registry.put_image("app:other", &[&version("foreign")?])?);
     ours["platform"] = json!({ "os": "linux", "architecture": Platform::host().architecture });
@@ -232,7 +236,7 @@ fn platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()
     says(cluster, "exec pinned-1 cat /version", "", &["one"])
 }
 
-/// skopeo, buildah and podman read what the cluster writes, and write what it reads.
+/// Checks that images round-trip between the cluster and skopeo, buildah and podman.
 fn tools(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
     let (host, here) = (registry.address, dir.display());
     let storage = format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
@@ -266,7 +270,8 @@ fn tools(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
     says(cluster, &format!("run --rm {host}/copied:1 cat /version"), "", &["two"])
 }
 
-/// Debian has no cosign, so openssl signs in cosign's format. The tests of `container-registry` have signatures by cosign itself.
+/// Checks signature verification. Debian has no cosign, so openssl signs in cosign's format. The tests of
+/// `container-registry` use real cosign signatures.
 fn signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: &Path) -> Result<()> {
     sh(dir, "for key in ours theirs; do openssl ecparam -genkey -name prime256v1 -out $key; done")?;
     sh(dir, "openssl ec -in ours -pubout -out ours.pub")?;
@@ -311,14 +316,14 @@ fn with_policy(manifest: &str, policy: &str) -> String {
     manifest.replace("command:", &format!("imagePullPolicy: {policy}\n        command:"))
 }
 
-/// A command of `clusterctl` succeeds, and prints these words.
+/// Checks that a `clusterctl` command succeeds and prints every string in `words`.
 fn says(cluster: &Cluster, line: &str, input: &str, words: &[&str]) -> Result<()> {
     let (succeeded, said) = printed(cluster, line, input)?;
-    ensure!(succeeded && words.iter().all(|word| said.contains(word)), "`{line}` must say {words:?}: {said}");
+    ensure!(succeeded && words.iter().all(|word| said.contains(word)), "`{line}` must succeed and print {words:?}: {said}");
     Ok(())
 }
 
-/// A command of `clusterctl` fails, and prints these words.
+/// Checks that a `clusterctl` command fails and prints every string in `words`.
 fn refuses(cluster: &Cluster, line: &str, input: &str, words: &[&str]) -> Result<()> {
     let (succeeded, said) = printed(cluster, line, input)?;
     ensure!(

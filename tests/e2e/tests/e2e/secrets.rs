@@ -1,4 +1,5 @@
-//! Secrets and configurations reach their containers, move with them, change, and are found nowhere else.
+//! Secrets and configs are delivered to containers, migrate with them and can be updated. Secret values leak
+//! nowhere else.
 
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
@@ -9,11 +10,13 @@ use std::time::Duration;
 const SIZE: Size = Size { schedulers: 1, nodes: 2 };
 const SOON: Duration = Duration::from_secs(30);
 
-/// Every secret value begins with this text. The pattern finds it, also in base64 or as a list of bytes, but doesn't find itself.
+/// Prefix of every secret value. `PATTERN` matches it as text, base64 or a list of bytes, but doesn't match
+/// itself.
 const MARK: &str = "xyzzy-plugh-";
 const PATTERN: &str = "xyzzy-pl[u]gh|eHl6enkt[c]Gx1|120, ?121, ?122, ?122";
 
-/// The program keeps two of its files open, and ends if its password is a bad one. `/bin` is a symbolic link.
+/// A workload that holds two of its mounted files open, and exits if its password ends in `bad`. In its
+/// image, `/bin` is a symlink.
 const SHOP: &str = r#"
 apiVersion: dray/v1
 kind: Workload
@@ -55,11 +58,11 @@ data: { a: one }
 binaryData: { b: dHdv }
 "#;
 
-/// Waits until a script in the task prints this text.
+/// Waits until `script`, run in `shop-0`, prints `expected` (ignoring the secret prefix).
 fn sees(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
     wait::settled(script, SOON, || {
         let said = cluster.ctl(&["exec", "shop-0", "--", "sh", "-c", script])?;
-        ensure!(said.replace(MARK, "").trim() == expected, "the task says {said:?}, not {expected:?}");
+        ensure!(said.replace(MARK, "").trim() == expected, "the task printed {said:?}, expected {expected:?}");
         Ok(())
     })
 }
@@ -68,7 +71,8 @@ fn store(cluster: &Cluster, verb: &str, key: &str, value: &str) -> Result<String
     cluster.ctl_with(&["secret", verb, "db", "--from-stdin", key], format!("{MARK}{value}\n").as_bytes())
 }
 
-/// The files that contain a secret value, as a daemon's machine has them. `user` is who looks.
+/// Lists the files under `places` that contain a secret value, searching as `user` in the daemon's mount
+/// namespace.
 fn found(cluster: &Cluster, daemon: &str, user: u32, places: &str) -> Result<String> {
     let script = format!(
         "setpriv --reuid {user} --regid {user} --clear-groups grep -rlasE -D skip '{PATTERN}' {places}"
@@ -79,14 +83,14 @@ fn found(cluster: &Cluster, daemon: &str, user: u32, places: &str) -> Result<Str
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Only root on the task's node finds a value, and only in memory.
+/// Checks that only root on the task's node can find a secret value, and only in memory.
 fn is_hidden(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
-    ensure!(!found(cluster, home, 0, "/run/dray/secrets")?.is_empty(), "the search can't find anything");
+    ensure!(!found(cluster, home, 0, "/run/dray/secrets")?.is_empty(), "the search doesn't find secrets even where they are stored");
     let disks = cluster.dir().display().to_string();
     let public = "/run/dray /run/dray/secrets/*/*/* /proc/*/cmdline /proc/*/environ";
     for (daemon, user, places) in [(home, 65534, public), (other, 0, "/run/dray"), (home, 0, &disks)] {
         let files = found(cluster, daemon, user, places)?;
-        ensure!(files.is_empty(), "user {user} of {daemon} finds a secret in {files}");
+        ensure!(files.is_empty(), "user {user} on {daemon} can read a secret in {files}");
     }
     for kind in ["secrets", "workloads", "tasks", "events"] {
         ensure!(!cluster.ctl(&["get", kind, "-o", "json"])?.contains(MARK), "`get {kind}` shows a secret");
@@ -98,7 +102,7 @@ fn begin(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     let refused = cluster.ctl_refused(&["apply", "-f", "-"], SHOP.as_bytes())?;
     ensure!(refused.contains("there is no secret db") && !refused.contains("no config"), "{refused}");
-    ensure!(!cluster.ctl(&["config", "ls"])?.contains("site"), "a refused `apply` has stored something");
+    ensure!(!cluster.ctl(&["config", "ls"])?.contains("site"), "a rejected `apply` stored a config");
     store(cluster, "create", "password", "first")?;
     store(cluster, "set", "key", "short")?;
     for is_first in [true, false] {
@@ -147,7 +151,7 @@ fn secrets_move_with_their_task_change_in_place_and_stay_hidden() -> Result<()> 
 
         ensure!(cluster.ctl_refused(&["secret", "rm", "db"], &[])?.contains("used by workload/shop"));
         cluster.ctl_with(&["delete", "-f", "-", "--wait", "--volumes"], SHOP.as_bytes())?;
-        ensure!(found(cluster, &home, 0, "/run/dray")?.is_empty(), "a secret outlives its task");
+        ensure!(found(cluster, &home, 0, "/run/dray")?.is_empty(), "a secret remains on the node after its task was deleted");
         cluster.ctl(&["secret", "rm", "db"]).map(drop)
     })
 }

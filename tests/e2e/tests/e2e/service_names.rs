@@ -1,4 +1,5 @@
-//! What applications expect of a container's network: stable names, Docker's resolver address, plain TCP, free ports.
+//! What applications expect of container networking: stable service IPs, Docker's DNS resolver address, plain
+//! TCP instead of MPTCP, and port conflict detection.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
@@ -11,7 +12,7 @@ use std::time::Duration;
 const TWO: Size = Size { schedulers: 1, nodes: 2 };
 const SOON: Duration = Duration::from_secs(30);
 
-/// Listens as Go does since 1.24: with MPTCP if the kernel offers it, and otherwise with TCP.
+/// Script that listens the way Go has since 1.24: with MPTCP if the kernel offers it, otherwise with TCP.
 const GO_LISTENER: &str = "
 import socket, time
 def listen():
@@ -36,11 +37,11 @@ fn a_server_that_prefers_mptcp_migrates() -> Result<()> {
         cluster.apply(&python("go", GO_LISTENER))?;
         let home = cluster.running("go-0")?.node;
         wait::settled("the server to listen", SOON, || {
-            ensure!(cluster.ctl(&["logs", "go-0"])?.contains("listens"), "not yet");
+            ensure!(cluster.ctl(&["logs", "go-0"])?.contains("listens"), "the server isn't listening");
             Ok(())
         })?;
         cluster.moved("go-0", &other_node(cluster, &home)?)?;
-        // The namespace on the target must have the same setting.
+        // MPTCP must also be disabled in the network namespace on the target.
         let setting = "print(open('/proc/sys/net/mptcp/enabled').read().strip())";
         let enabled = cluster.ctl_output(&["exec", "go-0", "--", "python3", "-c", setting], b"")?;
         ensure!(enabled.stdout != b"1\n", "MPTCP is on after the migration");
@@ -62,7 +63,7 @@ fn a_name_means_one_address_whoever_is_ready() -> Result<()> {
         let look_up = "nslookup -type=a backend | awk '/^Address/ { last = $2 } END { print last }'";
         prints(cluster, "wget -qO- http://backend/", "hello")?;
         let kept = in_proxy(cluster, look_up)?;
-        ensure!(kept != cluster.task("api-0")?.ip.to_string(), "the name means the task's address");
+        ensure!(kept != cluster.task("api-0")?.ip.to_string(), "the name resolves to the task's IP instead of the service IP");
 
         cluster.ctl(&["delete", "api"])?;
         cluster.apply(&format!("{api}  unreadyFallback: true\n"))?;
@@ -92,7 +93,8 @@ fn a_port_conflict_is_judged_by_what_listens_now() -> Result<()> {
         let _later_listener = listen()?;
         cluster.ctl(&["scale", "--no-wait", "dns", "--replicas", "2"])?;
 
-        // The resolver listens on port 53 by now, and a new session must not make that a conflict.
+        // The agent's DNS resolver listens on port 53 by now. A new agent session must not report that as a
+        // conflict.
         cluster.restart("scheduler-1")?;
         cluster.apply(&shell("proxy", 1, COUNT))?;
         cluster.running("proxy-0")?;
@@ -111,11 +113,11 @@ fn in_proxy(cluster: &Cluster, script: &str) -> Result<String> {
 fn prints(cluster: &Cluster, script: &str, expected: &str) -> Result<()> {
     wait::settled(script, SOON, || {
         let printed = in_proxy(cluster, script)?;
-        ensure!(printed == expected, "it prints {printed:?}");
+        ensure!(printed == expected, "the script printed {printed:?}");
         Ok(())
     })
 }
 
 fn other_node(cluster: &Cluster, node: &str) -> Result<String> {
-    cluster.node_names().into_iter().find(|other| other != node).context("there is one node only")
+    cluster.node_names().into_iter().find(|other| other != node).context("no second node")
 }

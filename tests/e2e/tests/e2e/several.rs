@@ -1,4 +1,4 @@
-//! Tasks with several containers: what they share, how they end, and that they move as one.
+//! Multi-container tasks: shared namespaces and volumes, exits and restarts, and migration as one unit.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{Action, Point};
@@ -10,12 +10,13 @@ use std::time::Duration;
 const TWO: Size = Size { schedulers: 1, nodes: 2 };
 const SOON: Duration = Duration::from_secs(60);
 
-/// Asks for the page again and again, over one connection. When told to stop, it asks for nginx's status.
+/// Script that requests the page repeatedly over one connection. Once `/tmp/stop` exists, it requests nginx's
+/// status page.
 const CLIENT: &str = r"until wget -q -O /dev/null http://site/; do sleep 0.2; done
     ask() { printf 'GET %s HTTP/1.1\r\nHost: site\r\n\r\n' $1; }
     (until [ -e /tmp/stop ]; do ask /; sleep 0.1; done; ask /status; sleep 9999) | nc site 80";
 
-/// A busybox container that runs a script, with further fields.
+/// Returns a busybox container that runs `script`, with `fields` as additional manifest fields.
 fn script(name: &str, script: &str, mut fields: Value) -> Value {
     fields["name"] = name.into();
     fields["image"] = "busybox:1".into();
@@ -37,14 +38,14 @@ fn exec(cluster: &Cluster, task: &str, container: &str, script: &str) -> Result<
     Ok(cluster.ctl(&["exec", "-c", container, task, "--", "/bin/sh", "-c", script])?.trim().to_owned())
 }
 
-/// The node of a task, and the other node.
+/// Returns the task's node and the other node.
 fn nodes(cluster: &Cluster, task: &str) -> Result<(String, String)> {
     let here = cluster.task(task)?.node;
-    let other = cluster.node_names().into_iter().find(|node| *node != here).context("another node")?;
+    let other = cluster.node_names().into_iter().find(|node| *node != here).context("no second node")?;
     Ok((here, other))
 }
 
-/// Waits until `get` shows these names, states and last exit codes of the containers.
+/// Waits until `get task` shows the expected name, state and last exit code for each container.
 fn shows(cluster: &Cluster, task: &str, expected: &Value) -> Result<()> {
     wait::settled(&format!("the containers of {task}"), SOON, || {
         let task: Value = serde_json::from_str(&cluster.ctl(&["get", "task", task, "-o", "json"])?)?;
@@ -56,7 +57,7 @@ fn shows(cluster: &Cluster, task: &str, expected: &Value) -> Result<()> {
     })
 }
 
-/// Waits until a container has printed another line. All lines must end with their own numbers.
+/// Waits until the container logs another line, and checks that each line ends with its line number.
 fn counts_on(cluster: &Cluster, task: &str, container: &str) -> Result<()> {
     let log = || cluster.ctl(&["logs", task, "-c", container]);
     let before = wait::until("the log", SOON, || log().map(Some))?;
@@ -65,7 +66,7 @@ fn counts_on(cluster: &Cluster, task: &str, container: &str) -> Result<()> {
     Ok(())
 }
 
-/// Moves a task while an agent is killed at a step. Returns the migration's last phase.
+/// Migrates a task, killing and restarting an agent at `point`. Returns the migration's final phase.
 fn move_with_crash(cluster: &Cluster, task: &str, point: Point) -> Result<String> {
     let (source, target) = nodes(cluster, task)?;
     let node = if point.is_sources() { &source } else { &target };
@@ -141,7 +142,8 @@ fn nginx_and_the_writer_of_its_pages_move_together_under_a_client() -> Result<()
 fn containers_that_share_processes_and_a_full_connection_move() -> Result<()> {
     with("pair", TWO, |cluster| {
         cluster.import("busybox")?;
-        // The reader is slow, so both ends of the connection are full. It prints the number of each block that is right.
+        // The reader is slow, so the buffers at both ends of the connection are full. It prints the number of
+        // each valid block.
         let reads = "sleep 9999 | nc -l -p 7000 | while :; do n=$((n + 1)); \
             [ $(dd bs=65536 count=1 iflag=fullblock 2>/dev/null | tr -d ' ') = $n ] || exit 9; echo block $n; sleep 0.1; done";
         let sends = "(sleep 9999 &); until netstat -ltn | grep -q 7000; do sleep 0.1; done; \
@@ -165,7 +167,7 @@ fn containers_that_share_processes_and_a_full_connection_move() -> Result<()> {
             counts_on(cluster, "pair-0", "reader")?;
             ensure!(exec(cluster, "pair-0", "reader", "pidof nc")? == processes, "after {mode}");
         }
-        // The reader alone wouldn't notice a reset before it has read all that it had got.
+        // Check the connection directly: the reader wouldn't notice a reset until it has drained its buffer.
         ensure!(exec(cluster, "pair-0", "reader", "netstat -tn | grep -c ESTABLISHED")? == "2");
         shows(cluster, "pair-0", &running)?;
         cluster.ctl(&["delete", "workload", "pair"]).map(drop)
@@ -198,7 +200,7 @@ fn each_container_has_its_own_health_and_exit() -> Result<()> {
             json!({"shareProcessNamespace": true, "containers": [script("work", "true", json!({})), waits]}),
         )?;
 
-        // The init container brings the main container's program.
+        // The init container installs the main container's executable.
         let volumes = json!([{"name": "tools", "mountPath": "/tools", "size": "16Mi"}]);
         let brings = r"cd /tools; rm -f pipe; mkfifo pipe; printf '#!/bin/sh\nsleep 9999 3<>/tools/pipe' >run; chmod +x run";
         let health = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "interval": "1s", "timeout": "1s", "startPeriod": "1h", "failureThreshold": 30});
@@ -211,7 +213,7 @@ fn each_container_has_its_own_health_and_exit() -> Result<()> {
         apply(cluster, "duo", "always", json!({"initContainers": [setup], "containers": containers}))?;
         let task = says("duo-0", "running", "container side: readiness: `test")?;
         cluster.restart(&task.node)?;
-        wait::settled("it to be ready", SOON, || {
+        wait::settled("the task to be ready", SOON, || {
             exec(cluster, "duo-0", "side", "touch /tmp/well")?;
             ensure!(cluster.task("duo-0")?.ready);
             Ok(())
@@ -219,7 +221,7 @@ fn each_container_has_its_own_health_and_exit() -> Result<()> {
         let refused =
             cluster.migration_over(&cluster.migrate("duo-0", &nodes(cluster, "duo-0")?.1)?)?.failure;
         ensure!(refused.contains("two containers have /tools/pipe open"), "{refused}");
-        // The command may be killed with its container.
+        // The exec command may be killed together with its container, so ignore its status.
         cluster.ctl_output(&["exec", "-c", "side", "duo-0", "touch", "/tmp/end"], b"")?;
         shows(
             cluster,
@@ -256,8 +258,8 @@ fn the_main_container_starts_when_an_awaited_one_is_ready() -> Result<()> {
                 json!({"containers": [calls, script("side", side, awaited.clone())]}),
             )?;
             let exit =
-                wait::until("the task's end", SOON, || Ok(cluster.task(&format!("{name}-0"))?.last_exit))?;
-            ensure!(exit.code == code, "{name} has ended with {exit:?}");
+                wait::until("the task to exit", SOON, || Ok(cluster.task(&format!("{name}-0"))?.last_exit))?;
+            ensure!(exit.code == code, "{name} exited with {exit:?}");
             cluster.ctl(&["delete", "workload", name])?;
         }
         Ok(())
@@ -268,7 +270,7 @@ fn the_main_container_starts_when_an_awaited_one_is_ready() -> Result<()> {
 fn containers_restart_separately_also_after_migrations() -> Result<()> {
     with("separate", TWO, |cluster| {
         cluster.import("busybox")?;
-        // Each start leaves a line in the volume, and so does each graceful stop.
+        // Each start and each graceful stop appends a line to a file in the volume.
         let serves = |name: &str, port: u16| {
             let run = format!(
                 "echo {name} >>/v/starts; trap 'echo {name} stops >>/v/starts; exit' TERM; httpd -p {port} -h /etc; \
@@ -290,8 +292,9 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
         let mut expected = vec!["web", "worker"];
         let mut restarts = |how: Option<(&str, &str)>, lines: &[&'static str]| {
             if let Some((container, file)) = how {
-                // The command may be killed with its container, and is refused while the task is being migrated.
-                wait::settled("the container", SOON, || exec(cluster, "app-0", container, "true").map(drop))?;
+                // An exec is rejected while the task is migrating, and may be killed together with its
+                // container.
+                wait::settled("the container to accept exec", SOON, || exec(cluster, "app-0", container, "true").map(drop))?;
                 cluster.ctl_output(&["exec", "-c", container, "app-0", "touch", file], b"")?;
             }
             expected.extend(lines);
@@ -377,7 +380,7 @@ fn a_sidecar_is_still_watched_while_the_main_container_waits_to_restart() -> Res
             &json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "both"}, "spec": spec})
                 .to_string(),
         )?;
-        wait::settled("both exits", SOON, || {
+        wait::settled("both containers to exit", SOON, || {
             let task: Value = serde_json::from_str(&cluster.ctl(&["get", "task", "both-0", "-o", "json"])?)?;
             ensure!(
                 [0, 1].map(|at| task["containers"][at]["lastExit"]["code"].as_i64()) == [Some(5), Some(6)],

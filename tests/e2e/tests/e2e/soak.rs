@@ -1,4 +1,4 @@
-//! Some of the moves that `make soak` makes a thousand of.
+//! A short run of the soak test (`make soak`): migrations with random faults.
 
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::repository;

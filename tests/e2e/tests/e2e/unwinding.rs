@@ -1,5 +1,5 @@
-//! What goes wrong while a move is being undone, or after it was committed, and a CRIU that doesn't go on: the task is
-//! never lost, and runs on with all it had.
+//! Failures during a migration's rollback or after its commit, and a CRIU that hangs or dies. The task is
+//! never lost, and keeps running with all its state.
 
 use crate::THREE;
 use crate::migration::{Scene, expect};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 const PATIENT: Duration = Duration::from_secs(30);
 
-/// A move that fails when all has arrived, so that it has to be unwound on both sides.
+/// Runs a migration that fails after the target has received everything, so that both sides must roll back.
 fn unwound(cluster: &Cluster, scene: &Scene) -> Result<Migration> {
     let failing = cluster.failpoint(&scene.target, Point::TargetReceived, Action::Fail)?;
     let name = cluster.migrate("redis-0", &scene.target)?;
@@ -34,7 +34,7 @@ fn a_failure_while_a_move_is_unwound_is_tried_again() -> Result<()> {
             expect(&migration, "aborted")?;
             scene.outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
-        cluster.moved("redis-0", &scene.target).context("after all failures")?;
+        cluster.moved("redis-0", &scene.target).context("failed to migrate after the injected failures")?;
         scene.end()
     })
 }
@@ -71,7 +71,7 @@ fn a_failure_after_the_commit_is_tried_again() -> Result<()> {
             cluster.moved("redis-0", to).with_context(|| format!("{point:?}"))?;
             failing.reached().with_context(|| format!("{point:?}"))?;
             scene.client.goes_on(PATIENT)?;
-            ensure!(cluster.running("redis-0")?.restarts == 0, "{point:?}: it was restarted");
+            ensure!(cluster.running("redis-0")?.restarts == 0, "{point:?}: the task was restarted");
             cluster.audit()?;
             (from, to) = (to, from);
         }
@@ -102,7 +102,7 @@ fn a_move_is_cancelled_until_it_is_committed() -> Result<()> {
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.reached()?;
         let said = cluster.ctl_refused(&["cancel", &name], b"")?;
-        ensure!(said.contains("committed"), "{said:?} doesn't say why");
+        ensure!(said.contains("committed"), "{said:?} doesn't mention the commit");
         drop(held);
         let migration = cluster.migration_over(&name)?;
         expect(&migration, "cleaned")?;
@@ -119,7 +119,7 @@ fn who_still_writes_files_is_waited_for_when_they_are_not_wanted() -> Result<()>
         let name = cluster.migrate("redis-0", &scene.target)?;
         writing.reached()?;
         cluster.ctl(&["cancel", &name])?;
-        // Time for a removal that doesn't wait.
+        // Give the cleanup time to run, in case it wrongly doesn't wait for the unpacking.
         std::thread::sleep(Duration::from_secs(2));
         drop(writing);
         let migration = cluster.migration_over(&name)?;
@@ -129,18 +129,18 @@ fn who_still_writes_files_is_waited_for_when_they_are_not_wanted() -> Result<()>
     })
 }
 
-/// Begins a move, and stops CRIU when it has seized the task.
+/// Starts a migration, and suspends the CRIU process once it has seized the task.
 fn stuck(cluster: &Cluster, scene: &Scene) -> Result<(String, Stopped)> {
     let held = cluster.failpoint(&scene.source, Point::SourceDumping, Action::Pause)?;
     let name = cluster.migrate("redis-0", &scene.target)?;
     held.reached()?;
     let criu = process::crius_of(cluster.pid(&scene.source)?);
-    let [criu] = criu[..] else { anyhow::bail!("CRIUs of {}: {criu:?}", scene.source) };
+    let [criu] = criu[..] else { anyhow::bail!("expected one CRIU process on {}, found {criu:?}", scene.source) };
     let processes: Vec<i32> = cluster.processes_of("redis-0")?.into_values().flatten().collect();
     drop(held);
     let began = Instant::now();
     while !processes.iter().any(|pid| process::is_traced(*pid)) {
-        ensure!(began.elapsed() < PATIENT, "CRIU doesn't seize it");
+        ensure!(began.elapsed() < PATIENT, "timed out waiting for CRIU to seize the task");
         std::thread::yield_now();
     }
     Ok((name, Stopped::stop(criu)?))
@@ -151,7 +151,7 @@ fn a_criu_that_does_not_go_on_is_refused_when_it_does() -> Result<()> {
     with("stuck", THREE, |cluster| {
         let scene = Scene::set(cluster, &redis(1, "60s"))?;
         let (name, stopped) = stuck(cluster, &scene)?;
-        wait::settled("the log to know that it is frozen", PATIENT, || {
+        wait::settled("the migration to reach the frozen phase", PATIENT, || {
             let phase = cluster.migrations()?.into_iter().find(|migration| migration.name == name);
             ensure!(phase.as_ref().is_some_and(|m| m.phase == "frozen"), "{phase:?}");
             Ok(())
@@ -160,10 +160,10 @@ fn a_criu_that_does_not_go_on_is_refused_when_it_does() -> Result<()> {
         cluster.ctl(&["cancel", &name])?;
         let migration = cluster.migration_over(&name)?;
         expect(&migration, "aborted")?;
-        ensure!(scene.client.tally().requests == counted, "it runs although CRIU holds it");
+        ensure!(scene.client.tally().requests == counted, "the task ran while CRIU was holding it");
         drop(stopped);
         scene.outcome(cluster, &migration)?;
-        cluster.moved("redis-0", &scene.target).context("a second try")?;
+        cluster.moved("redis-0", &scene.target).context("failed to retry the migration")?;
         scene.end()
     })
 }
@@ -177,10 +177,10 @@ fn a_criu_that_outlives_its_agent_is_waited_for() -> Result<()> {
         cluster.up()?;
         let migration = cluster.migration_over(&name)?;
         expect(&migration, "aborted")?;
-        // The successor has tried to thaw it by now, or is about to.
+        // The restarted agent has tried to thaw the task by now, or is about to.
         let logged = || cluster.log(&scene.source);
         wait::settled("the agent to wait for CRIU", PATIENT, || {
-            ensure!(logged()?.contains("still holds process"), "not yet");
+            ensure!(logged()?.contains("still holds process"), "the agent hasn't logged that it waits");
             Ok(())
         })?;
         drop(stopped);
@@ -202,7 +202,7 @@ fn a_criu_that_is_killed_while_it_restores_is_noticed() -> Result<()> {
             drop(held);
             let migration = cluster.migration_over(&name)?;
             expect(&migration, "aborted").with_context(|| format!("{point:?}"))?;
-            // Not the deadline.
+            // The abort must be caused by CRIU's exit, not by the migration deadline.
             ensure!(migration.failure.contains("ended"), "{point:?}: {}", migration.failure);
             scene.outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
@@ -210,7 +210,8 @@ fn a_criu_that_is_killed_while_it_restores_is_noticed() -> Result<()> {
     })
 }
 
-/// Found by the soak, at seed 1572: the agent went by what it had heard, and the task was committed to who no longer had it.
+/// Regression test for soak seed 1572: the agent relied on the shim's last report, so the migration was
+/// committed to a target that no longer had the task.
 #[test]
 fn a_criu_whose_end_its_shim_could_not_say_yet_is_noticed() -> Result<()> {
     with("restore-killed-unsaid", THREE, |cluster| {
@@ -222,7 +223,7 @@ fn a_criu_whose_end_its_shim_could_not_say_yet_is_noticed() -> Result<()> {
         let stopped = Stopped::stop(shim)?;
         process::kill_hard(criu)?;
         drop(held);
-        // As long as a commit could take, and much longer.
+        // Wait much longer than a commit would take.
         std::thread::sleep(Duration::from_secs(1));
         drop(stopped);
         let migration = cluster.migration_over(&name)?;
@@ -233,7 +234,8 @@ fn a_criu_whose_end_its_shim_could_not_say_yet_is_noticed() -> Result<()> {
     })
 }
 
-/// The dump fills the run directory, and so does the ledger's next page, or that of the agent's successor.
+/// With a full run directory the dump fails, and so does the next write of the persisted assignment, by this
+/// agent or a restarted one.
 #[test]
 fn a_full_run_directory_costs_no_task() -> Result<()> {
     with("full-run-dir", THREE, |cluster| {
@@ -252,7 +254,7 @@ fn a_full_run_directory_costs_no_task() -> Result<()> {
             let migration = cluster.migration_over(&name)?;
             expect(&migration, "aborted")?;
             scene.outcome(cluster, &migration).with_context(|| format!("killed: {is_killed}"))?;
-            ensure!(is_killed || cluster.pid(&scene.source)? == agent, "the agent has ended");
+            ensure!(is_killed || cluster.pid(&scene.source)? == agent, "the agent exited");
             let said =
                 cluster.ctl_output(&["migrate", "redis-0", "--to", &scene.target, "--dry-run"], b"")?;
             let said = String::from_utf8_lossy(&said.stdout);
@@ -264,7 +266,8 @@ fn a_full_run_directory_costs_no_task() -> Result<()> {
     })
 }
 
-/// It is the target's, and CRIU has been told to let it run, but hasn't yet: the next agent finds it neither held nor running.
+/// The migration is committed and CRIU was asked to resume the task, but hasn't yet. A restarted target agent
+/// finds the task neither held nor running.
 #[test]
 fn a_target_that_is_about_to_run_is_waited_for() -> Result<()> {
     with("about-to-run", THREE, |cluster| {
@@ -277,7 +280,7 @@ fn a_target_that_is_about_to_run_is_waited_for() -> Result<()> {
         drop(held);
         let instance = format!("redis-0@{}", cluster.task("redis-0")?.epoch);
         let record = format!("/proc/{shim}/root/run/dray/containers/{instance}/state.json");
-        wait::settled("CRIU to be told", PATIENT, || {
+        wait::settled("the shim to ask CRIU to resume the task", PATIENT, || {
             let state: serde_json::Value = serde_json::from_slice(&std::fs::read(&record)?)?;
             ensure!(state["phase"] == "restoring" && state["held"].is_null(), "{state}");
             Ok(())
@@ -293,11 +296,11 @@ fn a_target_that_is_about_to_run_is_waited_for() -> Result<()> {
     })
 }
 
-/// The shim and the CRIU that restore the task on a node.
+/// Returns the PIDs of the shim and the CRIU process that are restoring the task on `node`.
 fn restoring(cluster: &Cluster, node: &str) -> Result<(i32, i32)> {
     let shims = cluster.shims_of(node, "redis-0")?;
     let found: Vec<_> =
         shims.iter().flat_map(|s| process::crius_of(*s).into_iter().map(|c| (*s, c))).collect();
-    let [both] = found[..] else { anyhow::bail!("shims and CRIUs of {node}: {found:?}") };
+    let [both] = found[..] else { anyhow::bail!("expected one shim with a CRIU process on {node}, found {found:?}") };
     Ok(both)
 }

@@ -1,4 +1,5 @@
-//! Releases that work, that fail at once, and that fail after some seconds.
+//! Rolling updates: automatic rollback of failing releases, `rollout undo`, update order, and in-place
+//! updates.
 
 use crate::THREE;
 use anyhow::{Result, ensure};
@@ -10,35 +11,36 @@ use std::time::Duration;
 const GOOD: &str = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
 const SOON: Duration = Duration::from_secs(60);
 
-/// Three tasks that run a script, and how long each must be ready before the next one is replaced.
+/// Returns a manifest with three replicas that run `script`. Each must be ready for `min_ready` before the
+/// next is replaced.
 fn release(script: &str, min_ready: &str) -> String {
     format!("{}  update: {{ minReady: {min_ready} }}\n", shell("web", 3, script))
 }
 
-/// Applies a release and waits for it.
+/// Applies a manifest and waits for the rollout to succeed.
 fn waited(cluster: &Cluster, manifest: &str) -> Result<String> {
     cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
 }
 
-/// Applies a release that fails. Returns what the command says.
+/// Applies a manifest whose rollout must fail, and returns the error message.
 fn failed(cluster: &Cluster, manifest: &str) -> Result<String> {
     cluster.ctl_refused(&["apply", "-f", "-", "--wait", "--timeout", "90s"], manifest.as_bytes())
 }
 
-/// The epochs of the tasks: each new instance of a task has a higher one.
+/// Returns the tasks' epochs. A task's epoch increases with each new instance.
 fn epochs(cluster: &Cluster) -> Result<Vec<u64>> {
     Ok(cluster.tasks()?.into_iter().map(|task| task.epoch).collect())
 }
 
-/// Only the last task was replaced, and replaced again by what ran before.
+/// Checks that only the last task was updated, and that it was then rolled back to the previous release.
 fn only_the_last_was_replaced(cluster: &Cluster, before: &[u64]) -> Result<()> {
     let status = cluster.ctl_refused(&["rollout", "status", "web"], b"")?;
     ensure!(status.contains("revision 2 has failed"), "{status}");
-    wait::settled("the release before to be back", SOON, || {
+    wait::settled("the previous release to be restored", SOON, || {
         let after = epochs(cluster)?;
-        ensure!(after[..2] == before[..2], "epochs were {before:?}, and are {after:?}");
-        ensure!(after[2] == before[2] + 2, "epochs were {before:?}, and are {after:?}");
-        ensure!(cluster.tasks()?.iter().all(|task| task.ready), "not all are ready");
+        ensure!(after[..2] == before[..2], "the first two tasks were replaced: epochs went from {before:?} to {after:?}");
+        ensure!(after[2] == before[2] + 2, "the last task should be replaced twice: epochs went from {before:?} to {after:?}");
+        ensure!(cluster.tasks()?.iter().all(|task| task.ready), "not all tasks are ready");
         Ok(())
     })
 }
@@ -95,7 +97,8 @@ fn undo_brings_the_release_before_back_and_an_old_copy_overwrites_nothing() -> R
     })
 }
 
-/// As many tasks are ready at any time as the workload has replicas, and each is a new one in the end.
+/// With `order: startFirst`, the number of ready tasks never drops below the replica count, and every task is
+/// replaced.
 #[test]
 fn a_new_task_can_be_ready_before_an_old_one_ends() -> Result<()> {
     with("start-first", THREE, |cluster| {
@@ -106,7 +109,7 @@ fn a_new_task_can_be_ready_before_an_old_one_ends() -> Result<()> {
         };
         waited(cluster, &release("first"))?;
         cluster.apply(&release("second"))?;
-        wait::until("the update to be through", SOON, || {
+        wait::until("the rolling update to finish", SOON, || {
             let tasks = cluster.tasks()?;
             let ready = tasks.iter().filter(|task| task.ready).count();
             ensure!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
@@ -128,7 +131,7 @@ fn limits_and_grace_change_while_a_task_runs() -> Result<()> {
             .replace("limits: {", "limits: { cpu: 250m,")
             .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 2s");
         waited(cluster, &changed)?;
-        wait::settled("the new limit", SOON, || {
+        wait::settled("the new CPU limit to be applied", SOON, || {
             let now = cluster.cpu_quota("web-0")?;
             ensure!(
                 now != quota && now.iter().any(|quota| quota.contains("25000")),

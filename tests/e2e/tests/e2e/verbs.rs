@@ -1,4 +1,4 @@
-//! The everyday commands for one task: attach, cp, diff, commit, top, stats, pause, wait and edit.
+//! Commands that act on a single task: attach, cp, diff, commit, top, stats, pause, wait, edit and rename.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, Size, with};
@@ -17,7 +17,7 @@ const TWO: Size = Size { schedulers: 1, nodes: 2 };
 const SOON: Duration = Duration::from_secs(60);
 const VOLUME: &str = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]";
 
-/// A shell script in a container with further fields.
+/// Returns the manifest of a shell workload with additional container `fields`.
 fn with_fields(name: &str, script: &str, fields: &[&str]) -> String {
     let fields = fields.join("\n        ");
     shell(name, 1, script).replace("        resources:", &format!("        {fields}\n        resources:"))
@@ -47,10 +47,10 @@ fn move_away(cluster: &Cluster, task: &str) -> Result<()> {
 
 fn restart_agent(cluster: &Cluster, task: &str) -> Result<()> {
     cluster.restart(&cluster.task(task)?.node)?;
-    wait::settled("the agent to answer", SOON, || cluster.ctl(&["top", task]).map(drop))
+    wait::settled("the agent to respond", SOON, || cluster.ctl(&["top", task]).map(drop))
 }
 
-/// `clusterctl attach`, with a terminal as its input.
+/// A running `clusterctl attach` whose stdin is a pseudo-terminal.
 struct Attached {
     child: Child,
     keyboard: File,
@@ -71,12 +71,12 @@ impl Attached {
 
     fn answers(&self, typed: &str, shown: &str) -> Result<()> {
         (&self.keyboard).write_all(typed.as_bytes())?;
-        wait::settled("the answer", SOON, || has(&fs::read_to_string(&self.screen)?, shown))
+        wait::settled("the expected terminal output", SOON, || has(&fs::read_to_string(&self.screen)?, shown))
     }
 
     fn exits(mut self, typed: &str, code: i32) -> Result<()> {
         self.answers(typed, "")?;
-        let status = wait::until("attach to end", SOON, || Ok(self.child.try_wait()?))?;
+        let status = wait::until("attach to exit", SOON, || Ok(self.child.try_wait()?))?;
         ensure!(status.code() == Some(code), "{status}: {}", fs::read_to_string(&self.screen)?);
         Ok(())
     }
@@ -108,15 +108,15 @@ fn an_attached_terminal_and_unread_input_follow_their_tasks() -> Result<()> {
         terminal.exits("\x10\x11", 0)?;
         restart_agent(cluster, "box-0")?;
         Attached::to(cluster, "box-0")?.exits("echo result > /out; exit $x\n", 6)?;
-        ensure!(waiting.wait_with_output()?.stdout == b"6\n", "wait has printed another code");
+        ensure!(waiting.wait_with_output()?.stdout == b"6\n", "`wait` printed the wrong exit code");
         has(&ctl(cluster, "logs box-0")?, "is 42")?;
-        // A task that has ended still gives its files.
+        // The files of an exited task can still be read.
         has(&ctl(cluster, "cp box-0:/out -")?, "result\n")?;
         has(&ctl(cluster, "diff box-0")?, "A /out")?;
         refused(cluster, "cp /etc/passwd box-0:/", "has ended")?;
 
         let pipe = Attached::to(cluster, "pipe-0")?;
-        // Ctrl-V keeps the terminal from ending the line, so both lines arrive together.
+        // Ctrl-V escapes the first newline, so the terminal delivers both lines together.
         pipe.answers("one\x16\ntwo\n", "got one")?;
         move_away(cluster, "pipe-0")?;
         pipe.answers("", "Attached again")?;
@@ -154,12 +154,13 @@ fn commit(cluster: &Cluster) -> Result<()> {
         "C /etc\nD /etc/group\nC /srv\nA /srv/b\nC /srv/www\nA /srv/www/a\nD /srv/www/index.html\n";
     ensure!(changes == expected, "{changes}");
     refused(cluster, "commit box-0 NO:NAME:", "NO:NAME:")?;
-    ensure!(cluster.task("box-0")?.ready, "a commit that failed has left the task paused");
+    ensure!(cluster.task("box-0")?.ready, "a failed commit left the task paused");
     ctl(cluster, "commit box-0 mine:1")?;
     let look = "echo key=$KEY; find /srv /keys /data /etc/group -type f 2>&- | sort; stat -c %u:%g:%h /srv/b";
     let seen = cluster.ctl(&["run", "--rm", "mine:1", "sh", "-c", look])?;
     ensure!(seen == "key=\n/srv/b\n/srv/www/a\n7:8:2\n", "{seen}");
-    // The files of a renamed directory stay in the layers of the old image, and must get into the new one.
+    // The files of a renamed directory stay in the old image's layers, and must still end up in the new
+    // image.
     let script = "mv /srv /old; rm /old/b; mkdir /new; mv /old /new/srv; mv /new/srv/www /new/srv/web";
     cluster.ctl(&["run", "--name", "mover", "mine:1", "sh", "-ec", script])?;
     let changes = ctl(cluster, "diff mover-0")?;
@@ -181,8 +182,8 @@ fn copy(cluster: &Cluster) -> Result<()> {
     sh(cluster, "box-0", "test -O /data/tree/large; chmod 4755 /data/tree/large; mkfifo /data/tree/fifo")?;
     ctl(cluster, &format!("cp box-0:/data/tree {here}/back"))?;
     let back = dir.path().join("back/large");
-    ensure!(fs::read(&back)? == large && back.metadata()?.mode() & 0o7777 == 0o755, "it came back changed");
-    // The link names a directory of the node, but leads to the container's own.
+    ensure!(fs::read(&back)? == large && back.metadata()?.mode() & 0o7777 == 0o755, "the file has the wrong content or mode after copying it in and out");
+    // The symlink's target is also a path on the node, but must resolve inside the container.
     refused(cluster, "cp box-0:/trap/tree -", "No such file")?;
     ctl(cluster, "cp /etc/passwd box-0:/trap/planted")?;
     sh(cluster, "box-0", &format!("test -s {here}/planted"))?;
@@ -193,10 +194,10 @@ fn copy(cluster: &Cluster) -> Result<()> {
     refused(cluster, "cp -c other box-0:/etc -", "has no container")
 }
 
-/// The first item of a command's JSON.
+/// Runs a command with `-o json` and returns the first item.
 fn first(cluster: &Cluster, line: &str) -> Result<Value> {
     let all: Value = serde_json::from_str(&ctl(cluster, &format!("{line} -o json"))?)?;
-    all["items"].get(0).cloned().with_context(|| format!("{line} lists nothing"))
+    all["items"].get(0).cloned().with_context(|| format!("`{line}` returned no items"))
 }
 
 #[test]
@@ -228,18 +229,18 @@ fn a_paused_task_stays_frozen_until_it_is_unpaused_or_stopped() -> Result<()> {
         restart_agent(cluster, "web-0")?;
         let init = first(cluster, "top web-0")?;
         ensure!(init["pid"] == 1 && init["uid"] == 0, "{init}");
-        ensure!(first(cluster, "stats --no-stream")?["cpuPercent"] == 0.0, "it uses the processor");
+        ensure!(first(cluster, "stats --no-stream")?["cpuPercent"] == 0.0, "the paused task uses CPU");
         has(&ctl(cluster, "cp web-0:/srv/www -")?, "Hello from Dray")?;
         ctl(cluster, "cp -c side /etc/passwd web-0:/mine")?;
         has(&ctl(cluster, "diff web-0 -c side")?, "A /mine")?;
         refused(cluster, "cp web-0:/mine -", "No such file")?;
         has(&ctl(cluster, "get tasks")?, "Paused ")?;
-        ensure!(!cluster.task("web-0")?.ready && ctl(cluster, "logs web-0 -c side")? == log, "it has run");
+        ensure!(!cluster.task("web-0")?.ready && ctl(cluster, "logs web-0 -c side")? == log, "the paused task is ready or has logged more lines");
 
         ctl(cluster, "unpause web-0")?;
         ctl(cluster, "exec -c side web-0 true")?;
         move_away(cluster, "web-0")?;
-        ensure!(cluster.task("web-0")?.restarts == 0, "it was started anew");
+        ensure!(cluster.task("web-0")?.restarts == 0, "the task was restarted");
         edit(cluster)?;
         ctl(cluster, "pause web-0")?;
         ctl(cluster, "scale web --replicas 0")?;

@@ -1,4 +1,5 @@
-//! A move is verified, or undone. For each row of the comparison, CRIU's half is made to go wrong.
+//! Post-restore verification: a migration that would change process state is rolled back. For each row of the
+//! comparison table, the test makes CRIU restore that state incorrectly.
 
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::Row;
@@ -11,10 +12,11 @@ use std::time::Duration;
 const TASK: &str = "subject-0";
 const SOON: Duration = Duration::from_secs(30);
 
-/// In the images whose names begin so, the first bytes are replaced by the second.
+/// A corruption of a CRIU image: the file name prefix, the bytes to find, and their replacement.
 type Damage = (&'static str, Vec<u8>, Vec<u8>);
 
-/// What makes CRIU restore a row wrongly. Nothing where CRIU gets it wrong by itself. The values are those of `verified.py`.
+/// Returns the corruptions that make CRIU restore `row` incorrectly, or none if CRIU loses that state by
+/// itself. The values come from `verified.py`.
 fn damage(row: Row) -> Vec<Damage> {
     let number = |image, from, to| (image, varint(from), varint(to));
     let field = |image, tag: u64, from, to| {
@@ -28,7 +30,7 @@ fn damage(row: Row) -> Vec<Damage> {
         Row::Credentials => vec![number("core-2.", 54321, 54322)],
         Row::Capabilities => vec![number("core-2.", 0x8004_05fb, 0x8004_05fa)],
         Row::Sandbox => vec![field("core-2.", 18, 1, 0)],
-        // Dray doesn't raise a hard limit.
+        // Lower the limit, because Dray never raises a hard limit to repair it.
         Row::Limits => vec![number("core-1.", 987_654_321, 987_654_320)],
         Row::Scheduling => vec![field("core-1.", 14, 777, 778)],
         Row::Signals => vec![number("core-2.", 0x10_0a05, 0x10_0a04)],
@@ -37,7 +39,7 @@ fn damage(row: Row) -> Vec<Damage> {
         Row::Terminals => vec![number("tty-info", 43210, 43211)],
         Row::Mappings => vec![field("mm-1.", 3, 0x34_5000, 0x34_6000)],
         Row::Descriptors => vec![number("files", 6_543_210, 6_543_211)],
-        // The lock is lost because its file is mapped. The description says which lock to take again.
+        // CRIU loses the lock because its file is mapped. `dray.json` records which lock to reacquire.
         Row::Locks => vec![text("dray.json", "5432109", "5432108")],
         Row::Events => vec![number("files", 4_321_098, 4_321_099)],
         Row::Sockets => vec![field("files", 10, 1357, 1358)],
@@ -55,12 +57,12 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", include_str!("verified.py")))?;
         let home = cluster.running(TASK)?.node;
-        let away = cluster.node_names().into_iter().find(|node| *node != home).context("one node")?;
+        let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
         let had = next_report(cluster)?;
         ensure!(had.contains("((2, 54321, 54321), b'(1, 0, 0)', (2, 54321, 54321))"), "{had}");
         ensure!(
             said(cluster, "not offered: ")? == ["[38, 38, 38, 38, 38]"],
-            "Landlock and its like must answer ENOSYS"
+            "Landlock and similar syscalls must return ENOSYS"
         );
 
         for row in Row::all() {
@@ -71,7 +73,7 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
             ensure!(named.contains(&row.to_string()), "{row:?}: {moved:?}");
             ensure!(
                 cluster.running(TASK)?.node == home && next_report(cluster)? == had,
-                "{row:?} wasn't undone"
+                "{row:?}: the migration wasn't rolled back"
             );
         }
         for target in [&away, &home] {
@@ -79,13 +81,14 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
             next_report(cluster)?;
         }
         let changed = said(cluster, "has: ")?.into_iter().find(|has| *has != had);
-        ensure!(changed.is_none() && cluster.task(TASK)?.restarts == 0, "it had {had}, and then {changed:?}");
+        ensure!(changed.is_none() && cluster.task(TASK)?.restarts == 0, "the task restarted, or its state changed from {had} to {changed:?}");
         cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
         next_report(cluster)?;
         ensure!(said(cluster, "inotify: ")? == ["(-1, 16384)"], "the unread event must become an overflow");
 
         cluster.configure(&away, "[migration]\nverify = \"security\"\n")?;
-        // The guard has seen the images by now, and CRIU hasn't read this one yet. Process 2 gets `CAP_SYS_ADMIN`.
+        // Image validation has run by now, but CRIU hasn't read this image yet. Give process 2
+        // `CAP_SYS_ADMIN`.
         let forgery = vec![("core-2.", varint(0x8004_05fb), varint(0x8024_05fb))];
         let forged = cluster.migration_over(&damaged_move(cluster, &away, Point::TargetJoining, forgery)?)?;
         ensure!(forged.failure.contains("outside of its sandbox: process 2 has capabilities"), "{forged:?}");
@@ -97,13 +100,14 @@ fn a_move_that_would_change_anything_is_undone_and_others_change_nothing() -> Re
         )?)?;
         ensure!(
             cluster.running(TASK)?.node == away && next_report(cluster)? == had,
-            "turned down: {moved:?}"
+            "the migration should succeed with verify = security: {moved:?}"
         );
         Ok(())
     })
 }
 
-/// Answers and closes at once, so that the kernel is left with the data. After `SIGUSR1` a Unix client waits in vain.
+/// A server that replies and closes immediately, leaving unsent data in an orphaned socket. On `SIGUSR1` it
+/// opens a Unix connection that is never accepted.
 const HASTY_SERVER: &str = "
 import signal, socket, time
 server, listener, waiting = socket.create_server(('', 7000)), socket.socket(1), socket.socket(1)
@@ -134,7 +138,7 @@ fn connections_that_no_process_has_are_waited_for_or_named() -> Result<()> {
         cluster.apply(&manifest::python("subject", HASTY_SERVER))?;
         prints(TASK, "listens")?;
         let server = cluster.running(TASK)?;
-        let away = cluster.node_names().into_iter().find(|node| *node != server.node).context("one node")?;
+        let away = cluster.node_names().into_iter().find(|node| *node != server.node).context("no second node")?;
         cluster.apply(&manifest::python("client", &SLOW_CLIENT.replace("SERVER", &server.ip.to_string())))?;
         prints(TASK, "closed")?;
         cluster.moved(TASK, &away)?;
@@ -152,18 +156,18 @@ fn a_program_cannot_take_over_the_calls_that_a_move_makes_in_it() -> Result<()> 
     with("rseq", Size { schedulers: 1, nodes: 2 }, |cluster| {
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", include_str!("rseq.py")))?;
-        wait::until("the program's attempt", SOON, || Ok(said(cluster, "rseq: ")?.pop()))?;
+        wait::until("the script's rseq attempt", SOON, || Ok(said(cluster, "rseq: ")?.pop()))?;
         cluster.ctl(&["migrate", TASK, "--wait"])?;
         ensure!(
             said(cluster, "rseq: ")? == ["38"] && cluster.running(TASK)?.restarts == 0,
-            "it has taken over"
+            "the script hijacked an injected syscall, or was restarted"
         );
         Ok(())
     })
 }
 
-/// Begins a move, and damages its images when the target has come to `point`. Without any damage, the target carries nothing of
-/// what CRIU loses. Returns the migration's name.
+/// Starts a migration, corrupts its CRIU images when the target reaches `point`, and returns the migration's
+/// name. If `damage` is empty, the target instead skips restoring the state that CRIU loses.
 fn damaged_move(cluster: &Cluster, target: &str, point: Point, damage: Vec<Damage>) -> Result<String> {
     let _idle = damage
         .is_empty()
@@ -182,17 +186,17 @@ fn damaged_move(cluster: &Cluster, target: &str, point: Point, damage: Vec<Damag
             .context(name)?;
         let mut bytes = fs::read(image.path())?;
         let places: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&from)).collect();
-        ensure!(!places.is_empty(), "{name} has nothing to damage: {from:x?}");
+        ensure!(!places.is_empty(), "image {name} doesn't contain the bytes to corrupt: {from:x?}");
         places.into_iter().for_each(|at| bytes[at..at + from.len()].copy_from_slice(&to));
         fs::write(image.path(), bytes)?;
     }
     Ok(migration)
 }
 
-/// What the program sees of itself from now on.
+/// Waits for a report of the script's own state that was taken after this call, and returns it.
 fn next_report(cluster: &Cluster) -> Result<String> {
     let before = said(cluster, "has: ")?.len();
-    wait::until("the program's next report", SOON, || Ok(said(cluster, "has: ")?.into_iter().nth(before + 1)))
+    wait::until("the script's next report", SOON, || Ok(said(cluster, "has: ")?.into_iter().nth(before + 1)))
 }
 
 fn said(cluster: &Cluster, beginning: &str) -> Result<Vec<String>> {
@@ -200,7 +204,7 @@ fn said(cluster: &Cluster, beginning: &str) -> Result<Vec<String>> {
     Ok(log.lines().filter_map(|line| line.strip_prefix(beginning)).map(str::to_owned).collect())
 }
 
-/// A number as Protocol Buffers write it.
+/// Encodes a number as a protobuf varint.
 fn varint(number: u64) -> Vec<u8> {
     let low = number.to_le_bytes()[0];
     if number < 0x80 { vec![low] } else { [vec![low | 0x80], varint(number >> 7)].concat() }

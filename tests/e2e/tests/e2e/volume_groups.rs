@@ -1,4 +1,5 @@
-//! The volumes of a task are one consistency group, in replicas, backups and drains. A replica is complete, or says that it isn't.
+//! A task's volumes form one consistency group for replication, backups and drains. A volume replica is
+//! either complete or reported as incomplete.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::Full;
@@ -11,7 +12,8 @@ use std::time::Duration;
 const TWO: Size = Size { schedulers: 1, nodes: 2 };
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Prints the counters that it finds, then counts on: first in `/wal`, then in `/data`.
+/// Script that prints the counters it finds at startup, then keeps incrementing them: first in `/wal`, then
+/// in `/data`.
 const COUNT: &str = "echo found $(cat /wal/n /data/n); n=$(cat /data/n); trap 'exit 0' TERM; \
     while true; do n=$((n+1)); for v in wal data; do echo $n >/$v/new; mv /$v/new /$v/n; done; sleep 0.01; done";
 
@@ -21,7 +23,8 @@ fn counter(settings: &str) -> String {
     shell("db", 1, COUNT).replace("resources:", &volumes)
 }
 
-/// The counter that the present run has found. An error if the two volumes are of different moments.
+/// Returns the counter that the task found at startup. Fails if the two volumes are from different points in
+/// time.
 fn found(cluster: &Cluster) -> Result<u64> {
     let line = wait::until("the task to start", TIMEOUT, || {
         Ok(cluster.ctl(&["logs", "db-0"])?.lines().find(|line| line.starts_with("found")).map(str::to_owned))
@@ -48,7 +51,7 @@ fn shows(cluster: &Cluster, command: &str, text: &str) -> Result<()> {
 fn scale(cluster: &Cluster, replicas: &str) -> Result<()> {
     cluster.ctl(&["scale", "--no-wait", "db", "--replicas", replicas])?;
     wait::settled("the workload to be scaled", TIMEOUT, || {
-        ensure!(cluster.tasks()?.len().to_string() == replicas, "not yet");
+        ensure!(cluster.tasks()?.len().to_string() == replicas, "the task count doesn't match the replica count");
         Ok(())
     })
 }
@@ -73,12 +76,12 @@ fn a_group_is_exported_drained_and_attached_as_a_whole() -> Result<()> {
         let volumes = cluster.volumes()?;
         ensure!(volumes.len() == 4 && volumes.iter().all(|volume| volume.node != home), "{volumes:?}");
         scale(cluster, "1")?;
-        ensure!(found(cluster)? >= last, "the drain has lost writes");
+        ensure!(found(cluster)? >= last, "the drain lost writes");
 
         scale(cluster, "0")?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
         scale(cluster, "1")?;
-        ensure!((before..=exported).contains(&found(cluster)?), "this isn't what was exported");
+        ensure!((before..=exported).contains(&found(cluster)?), "the attached volumes don't have the exported data");
         cluster.audit()
     })
 }
@@ -99,7 +102,7 @@ fn a_task_leaves_a_node_whose_disk_is_full() -> Result<()> {
         cluster.apply(&shell("web", 2, "exec sleep 9999"))?;
         ensure!(
             cluster.running("web-0")?.node != home && cluster.running("web-1")?.node != home,
-            "placed on a full disk"
+            "a task was placed on the node with disk pressure"
         );
         cluster.ctl(&["migrate", "db-0", "--wait"])?;
         shows(cluster, "exec db-0 -- cat /data/file", "kept")?;
@@ -133,11 +136,11 @@ fn a_compose_volume_follows_its_project() -> Result<()> {
         let apart = [("db", "'rows:/rows'"), ("app", "'up:/up'")];
         ensure!(
             apply(&apart)?.contains("is new") && !apply(&apart)?.contains("volume"),
-            "the note comes once"
+            "only the first apply should report the new volumes"
         );
         ensure!(
             cluster.running("shop-db-0")?.node != cluster.running("shop-app-0")?.node,
-            "they share a node"
+            "both services run on the same node"
         );
         cluster.ctl(&["exec", "shop-app-0", "--", "sh", "-c", "echo photo >/up/file"])?;
 
@@ -165,7 +168,7 @@ fn campaign_a_stale_replica_warns_and_its_failover_waits_for_the_user() -> Resul
                 Ok(cluster.volumes()?.remove(0).copy.filter(|copy| copy.at.is_some()))
             })
         };
-        // The last write of a task that stops reaches the replica.
+        // When a task stops, its last write reaches the replica.
         replica()?;
         let last = count(cluster)?;
         scale(cluster, "0")?;
@@ -173,7 +176,7 @@ fn campaign_a_stale_replica_warns_and_its_failover_waits_for_the_user() -> Resul
         scale(cluster, "1")?;
         cluster.running("db-0")?;
 
-        // After a migration to the replica's node, the source is the replica, and gets snapshots.
+        // After a migration to the replica's node, the source node holds the replica and receives snapshots.
         let primary = replica()?.node;
         cluster.moved("db-0", &primary)?;
         let first = replica()?;
@@ -231,7 +234,7 @@ fn campaign_scheduled_backups_outlast_outages_and_a_restore_asks() -> Result<()>
         service.wait()?;
         saved?;
 
-        // The volumes are replaced by empty ones, which are saved, too.
+        // Replace the volumes with empty ones, and back those up too.
         cluster.ctl(&["delete", "db", "--volumes", "--wait"])?;
         cluster.apply(&counter(""))?;
         count(cluster)?;
@@ -251,7 +254,7 @@ fn campaign_scheduled_backups_outlast_outages_and_a_restore_asks() -> Result<()>
         scale(cluster, "0")?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
         scale(cluster, "1")?;
-        ensure!(found(cluster)? >= before, "this isn't the backup");
+        ensure!(found(cluster)? >= before, "the restored volumes don't have the backed-up data");
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! A volume outlives everything but a command that deletes it, and moves with its task.
+//! Volumes persist until they are explicitly deleted, and migrate with their task. Also covers backups and
+//! host paths.
 
 use crate::{QUORUM, THREE};
 use anyhow::{Context, Result, ensure};
@@ -11,17 +12,17 @@ use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(30);
 
-/// Goes on from the number that is in its volume, and ends when asked to.
+/// Script that resumes counting from the number stored in its volume, and exits on SIGTERM.
 const COUNT: &str = "cd /data; n=$(cat n 2>/dev/null || echo 0); trap 'exit 1' TERM; \
     while true; do n=$((n+1)); echo $n >new; mv new n; echo count $n; sleep 0.05; done";
 
-/// A manifest's container, with a volume.
+/// Adds a volume mounted at `path` to the manifest's container.
 fn with_volume(manifest: &str, path: &str) -> String {
     let volume = format!("        volumes: [{{ name: data, mountPath: {path} }}]\n        resources:");
     manifest.replace("        resources:", &volume)
 }
 
-/// Waits until it has counted further than that.
+/// Waits until the task's count exceeds `least`, and returns the count.
 fn counts_beyond(cluster: &Cluster, least: u64) -> Result<u64> {
     wait::until(&format!("a count over {least}"), PATIENT, || {
         let line = cluster.ctl(&["logs", "kept-0", "--tail", "1"])?;
@@ -41,16 +42,16 @@ fn a_volume_moves_with_its_task_and_outlives_its_container() -> Result<()> {
         let target = cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
         cluster.moved("kept-0", &target)?;
         let counted = counts_beyond(cluster, counted)?;
-        // It may end with the container, before it can say that it is done.
+        // The exec command may die with the container before it reports success, so ignore the result.
         let _killed = cluster.ctl(&["exec", "kept-0", "--", "kill", "-TERM", "1"]);
-        wait::settled("it to be started again", PATIENT, || {
+        wait::settled("the task to restart", PATIENT, || {
             let task = cluster.task("kept-0")?;
             ensure!(task.restarts == 1 && task.phase == "running", "{task:?}");
             Ok(())
         })?;
         let first = cluster.ctl(&["logs", "kept-0"])?;
-        let first = first.lines().next().context("a first line")?.to_owned();
-        ensure!(first != "count 1", "it began anew");
+        let first = first.lines().next().context("the log is empty")?.to_owned();
+        ensure!(first != "count 1", "the count started over after the restart");
         counts_beyond(cluster, counted)?;
         cluster.audit()
     })
@@ -75,20 +76,20 @@ fn files_in_a_volume_go_over_while_they_are_written() -> Result<()> {
     })
 }
 
-/// Lists what is in its volume, and adds something that has the workload's own name for this run.
+/// Script that lists the files in its volume, then creates a file named after `$RUN`.
 const KEEP: &str = "echo \"found: $(ls /data | tr '\\n' ' ')\"; touch /data/$RUN; trap 'exit 0' TERM; \
     while true; do sleep 0.1; done";
 
-/// A manifest whose task finds what earlier runs have left.
+/// Returns a manifest whose task lists the marker files of earlier runs and adds one named `run`.
 fn keeps(run: &str, more: &str) -> String {
     let manifest = with_volume(&shell("db", 1, KEEP), "/data");
     let env = format!("        env: [{{ name: RUN, value: {run} }}]\n        volumes:");
     hurried(&manifest.replace("        volumes:", &env)) + more
 }
 
-/// Waits until the present run has found all of this, and nothing else.
+/// Waits until the current run reports exactly the marker files in `expected`.
 fn finds(cluster: &Cluster, expected: &str) -> Result<()> {
-    wait::settled(&format!("it to find {expected:?}"), PATIENT, || {
+    wait::settled(&format!("the task to find the files {expected:?}"), PATIENT, || {
         let log = cluster.ctl(&["logs", "db-0"])?;
         ensure!(log.trim() == format!("found: {expected}").trim(), "{log:?}");
         Ok(())
@@ -138,7 +139,7 @@ fn a_task_waits_for_its_data_unless_it_is_told_not_to() -> Result<()> {
         };
         cluster.ctl(&["local", "cut", &home])?;
         is_lost(cluster)?;
-        ensure!(cluster.task("db-0")?.node == home, "it has left its data");
+        ensure!(cluster.task("db-0")?.node == home, "the task was rescheduled away from its volume");
         cluster.ctl(&["local", "join", &home])?;
         cluster.running("db-0")?;
         finds(cluster, "")?;
@@ -148,7 +149,7 @@ fn a_task_waits_for_its_data_unless_it_is_told_not_to() -> Result<()> {
         finds(cluster, "one")?;
         cluster.ctl(&["local", "cut", &home])?;
         is_lost(cluster)?;
-        wait::settled("it to run elsewhere", PATIENT, || {
+        wait::settled("the task to run on another node", PATIENT, || {
             let task = cluster.task("db-0")?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
@@ -157,7 +158,7 @@ fn a_task_waits_for_its_data_unless_it_is_told_not_to() -> Result<()> {
         cluster.ctl(&["local", "join", &home])?;
         cluster.ctl(&["scale", "db", "--replicas", "0", "--wait"])?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
-        wait::settled("the node to be back", PATIENT, || {
+        wait::settled("the node to be ready again", PATIENT, || {
             let nodes = cluster.ctl(&["get", "node", &home])?;
             ensure!(nodes.contains("Ready"), "{nodes}");
             Ok(())
@@ -179,27 +180,28 @@ fn a_task_goes_on_from_the_second_copy_of_its_data() -> Result<()> {
         let home = cluster.running("kept-0")?.node;
         counts_beyond(cluster, 20)?;
         let copied =
-            || cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at).context("no copy yet");
-        let first = wait::until("a second copy", PATIENT, || Ok(copied().ok()))?;
+            || cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at).context("no volume replica yet");
+        let first = wait::until("a volume replica", PATIENT, || Ok(copied().ok()))?;
         let counted = counts_beyond(cluster, 0)?;
-        // This state was taken after the task had counted so far.
-        wait::until("a newer state", PATIENT, || Ok(copied().ok().filter(|at| *at != first)))?;
+        // Wait for two more snapshots, so that the replica's snapshot was taken after the task reached
+        // `counted`.
+        wait::until("a newer snapshot", PATIENT, || Ok(copied().ok().filter(|at| *at != first)))?;
         let first = copied()?;
-        wait::until("a newer state", PATIENT, || Ok(copied().ok().filter(|at| *at != first)))?;
-        // It no longer reaches the schedulers, but still sends to the node with the copy.
+        wait::until("a newer snapshot", PATIENT, || Ok(copied().ok().filter(|at| *at != first)))?;
+        // The node loses contact with the schedulers, but can still replicate to the replica's node.
         cluster.cut_off(&home, true)?;
-        wait::settled("it to run elsewhere", Duration::from_secs(60), || {
+        wait::settled("the task to run on another node", Duration::from_secs(60), || {
             let task = cluster.task("kept-0")?;
             ensure!(task.phase == "running" && task.node != home, "{task:?}");
             Ok(())
         })?;
-        // A task runs before it has printed its first line.
+        // A task is reported as running before it prints its first line.
         counts_beyond(cluster, 0)?;
         let log = cluster.ctl(&["logs", "kept-0"])?;
         let begins = log.lines().next().and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
         ensure!(
             begins.is_some_and(|begins| begins > counted),
-            "it had {counted}, and begins with {begins:?}"
+            "the count had reached {counted}, but resumed at {begins:?}"
         );
         let events = cluster.ctl(&["get", "events"])?;
         ensure!(events.contains("TookOver"), "{events}");
@@ -208,7 +210,8 @@ fn a_task_goes_on_from_the_second_copy_of_its_data() -> Result<()> {
     })
 }
 
-/// Where the kernel doesn't let the agent enlarge a file system in use, the task says so, and has the room after its next start.
+/// If the kernel doesn't let the agent grow a mounted file system, the task's status reports that, and the
+/// volume grows at the next restart.
 #[test]
 fn a_volume_grows_without_a_new_task() -> Result<()> {
     with("growth", THREE, |cluster| {
@@ -226,7 +229,7 @@ fn a_volume_grows_without_a_new_task() -> Result<()> {
         };
         let small = mebibytes()?;
         cluster.apply(&sized("256Mi"))?;
-        let waits = wait::until("the volume to grow, or to say why not", PATIENT, || {
+        let waits = wait::until("the volume to grow, or the status to report a pending resize", PATIENT, || {
             let waits =
                 cluster.task("db-0")?.message.contains("becomes larger when the task is started anew");
             Ok((waits || mebibytes()? > 3 * small).then_some(waits))
@@ -240,7 +243,7 @@ fn a_volume_grows_without_a_new_task() -> Result<()> {
     })
 }
 
-/// The task writes on while its volume is saved. Later it gets what it had back.
+/// The task keeps writing while its volume is backed up. A later restore recovers a deleted file.
 #[test]
 fn a_backup_brings_back_what_was_deleted() -> Result<()> {
     with("backup", THREE, |cluster| {
@@ -260,24 +263,24 @@ fn a_backup_brings_back_what_was_deleted() -> Result<()> {
             let said = String::from_utf8_lossy(&said).into_owned();
             if done.status.success() { Ok(said) } else { anyhow::bail!(said) }
         };
-        let refused = restic("secret", &["backup", "db-0/data"]).expect_err("no repository").to_string();
+        let refused = restic("secret", &["backup", "db-0/data"]).expect_err("a backup without a repository must fail").to_string();
         ensure!(refused.contains("`--init` makes one"), "{refused}");
         restic("secret", &["backup", "db-0/data", "--init"])?;
         let size = || {
             Ok::<_, anyhow::Error>(std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout)
         };
-        let first: u64 = String::from_utf8(size()?)?.split_whitespace().next().context("a size")?.parse()?;
+        let first: u64 = String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
         restic("secret", &["backup", "--all", "--keep", "2"])?;
-        let second: u64 = String::from_utf8(size()?)?.split_whitespace().next().context("a size")?.parse()?;
-        ensure!(second < first + first / 2, "{first} KiB became {second}: all was stored again");
-        let refused = restic("guessed", &["restore", "db-0/data"]).expect_err("another password").to_string();
+        let second: u64 = String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
+        ensure!(second < first + first / 2, "the second backup wasn't deduplicated: the repository grew from {first} KiB to {second} KiB");
+        let refused = restic("guessed", &["restore", "db-0/data"]).expect_err("a wrong password must be rejected").to_string();
         ensure!(refused.contains("wrong password"), "{refused}");
 
         inside("rm /data/blob")?;
         let restored = restic("secret", &["restore", "db-0/data"])?;
         ensure!(restored.contains("volume/db-0/data.1 created"), "{restored}");
         cluster.ctl(&["scale", "--no-wait", "db", "--replicas", "0"])?;
-        wait::settled("the volume to be free", PATIENT, || {
+        wait::settled("the volume to be unused", PATIENT, || {
             cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"]).map(drop)
         })?;
         cluster.ctl(&["scale", "db", "--replicas", "1", "--wait", "--timeout", "30s"])?;
@@ -289,14 +292,15 @@ fn a_backup_brings_back_what_was_deleted() -> Result<()> {
     })
 }
 
-/// A container that appends to a file of its node, which stays open.
+/// Returns a manifest whose container keeps a file in the host path `path` open and appends to it.
 fn appends(name: &str, path: &str) -> String {
     let script = "exec >>/shared/numbers; n=0; while true; do n=$((n+1)); echo $n; sleep 0.05; done";
     let uses = format!("        hostPaths: [{{ path: {path}, mountPath: /shared }}]\n        resources:");
     shell(name, 1, script).replace("        resources:", &uses)
 }
 
-/// Nodes offer directories. Who uses one that is the same everywhere can move, and nobody else.
+/// Tasks can use only host paths that their node allows. A task with a host path can migrate only if that
+/// path is shared between the nodes.
 #[test]
 fn a_directory_of_the_nodes_is_there_after_a_move() -> Result<()> {
     with("host-paths", THREE, |cluster| {
@@ -321,9 +325,9 @@ fn a_directory_of_the_nodes_is_there_after_a_move() -> Result<()> {
         ensure!(tasks.contains("3 not offering /etc"), "{tasks}");
         cluster.ctl(&["delete", "workload", "other", "--wait"])?;
 
-        // A container may have put it there.
+        // A host path that is a symlink is rejected, because a container could have planted it.
         cluster.apply(&appends("linked", &link.display().to_string()))?;
-        wait::settled("it to be refused", PATIENT, || {
+        wait::settled("the symlink to be rejected", PATIENT, || {
             let message = cluster.task("linked-0")?.message;
             ensure!(message.contains("symbolic link"), "{message}");
             Ok(())
@@ -334,7 +338,7 @@ fn a_directory_of_the_nodes_is_there_after_a_move() -> Result<()> {
         cluster.apply(&appends("moves", &shared.display().to_string()))?;
         let target = |task: &str| -> Result<String> {
             let home = cluster.running(task)?.node;
-            nodes[..2].iter().find(|node| **node != home).cloned().context("another node")
+            nodes[..2].iter().find(|node| **node != home).cloned().context("no second node")
         };
         let refused = cluster.ctl_refused(&["migrate", "stays-0", "--to", &target("stays-0")?], &[])?;
         ensure!(refused.contains("isn't the same on both nodes"), "{refused}");
@@ -350,7 +354,8 @@ fn a_directory_of_the_nodes_is_there_after_a_move() -> Result<()> {
     })
 }
 
-/// Read-only means nothing for a pipe or a socket. So a container gets only what everybody may use, wherever it has the directory.
+/// A read-only mount doesn't protect pipes or sockets, so a container gets only the permissions for "other"
+/// on a read-only host path, wherever it is mounted.
 #[test]
 fn a_read_only_directory_gives_only_what_everybody_may_read() -> Result<()> {
     with("read-only-path", THREE, |cluster| {
@@ -372,7 +377,7 @@ fn a_read_only_directory_gives_only_what_everybody_may_read() -> Result<()> {
         );
         cluster.apply(&shell("reader", 1, script).replace("        resources:", &uses))?;
         cluster.running("reader-0")?;
-        wait::settled("it to have tried", PATIENT, || {
+        wait::settled("the task to read the host path", PATIENT, || {
             let log = cluster.ctl(&["logs", "reader-0"])?;
             ensure!(log.starts_with("hosts\n"), "{log}");
             Ok(())

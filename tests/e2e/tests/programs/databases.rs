@@ -1,4 +1,4 @@
-//! Redis and PostgreSQL: what was acknowledged is there.
+//! Redis, PostgreSQL, MariaDB and SQLite lose no acknowledged write during migrations.
 
 use anyhow::{Result, ensure};
 use dray_e2e::postgres;
@@ -22,7 +22,8 @@ const REDIS: Program<'_> = Program {
     ..PLAIN
 };
 
-/// Counts with redis-benchmark until told to stop; prints how many increments were acknowledged.
+/// Returns a script that increments a counter with redis-benchmark until `/tmp/stop` exists, then prints the
+/// number of acknowledged increments.
 fn increments(ip: impl std::fmt::Display, connections: u32, each: u32) -> String {
     format!(
         "n=0; while [ ! -e /tmp/stop ]; do
@@ -33,7 +34,8 @@ fn increments(ip: impl std::fmt::Display, connections: u32, each: u32) -> String
     )
 }
 
-/// The counter is what the clients were told, and the append-only file says the same as the memory.
+/// Checks that the counter equals the acknowledged increments, and that the append-only file matches the data
+/// in memory.
 fn is_exact(stage: &Stage<'_>, acknowledged: &str) -> Result<()> {
     let cli = format!("redis-cli -h {}", stage.ip()?);
     let counted = stage.run(&format!("{cli} GET load"))?;
@@ -104,7 +106,7 @@ const MARIADB: Program<'_> = Program {
     ..PLAIN
 };
 
-/// Rows of 1,000 bytes, of which each client changes one and adds another, over and over.
+/// In a table of 1,000-byte rows, each client repeatedly updates one row, and inserts a row into a log table.
 #[test]
 fn mariadb_with_eight_clients() -> Result<()> {
     perform(MARIADB, |stage| {
@@ -135,13 +137,15 @@ fn mariadb_with_eight_clients() -> Result<()> {
     })
 }
 
-/// SQLite locks a file that it has also mapped. If a move lost that lock, two writers would write at once.
+/// In WAL mode SQLite locks a file that it also maps. If a migration lost that lock, two writers could write
+/// concurrently.
 #[test]
 fn sqlite_with_four_writers_in_wal_mode() -> Result<()> {
     sqlite("wal")
 }
 
-/// In its default mode SQLite compares its file's inode number, and writes no more if it is another.
+/// In its default journal mode SQLite checks the database file's inode number, and stops writing if the
+/// number changes.
 #[test]
 fn sqlite_with_four_writers_in_its_default_mode() -> Result<()> {
     sqlite("delete")

@@ -1,7 +1,8 @@
-//! Real programs that must move: each with its own client, ten moves under load, no error at the client, and the data
-//! checked afterwards. `docs/compatibility.md` is what comes out of it.
+//! Application compatibility tests. Each application is migrated ten times under load from its own client.
+//! The client must see no errors, and the data is verified afterwards. The results are recorded in
+//! `docs/compatibility.md`.
 //!
-//! They need the images of `make programs`, which `make test` doesn't make.
+//! These tests need the images that `make programs` builds; `make test` doesn't build them.
 
 mod databases;
 mod objects;

@@ -1,16 +1,17 @@
-//! The kernel's own objects, each in exactly the state it was left in; and memory that changes faster than it is sent.
+//! Migration preserves the exact state of kernel objects (timers, signals, queues, IPC), and handles memory
+//! that is dirtied faster than it can be sent.
 
 use anyhow::{Result, ensure};
 use dray_e2e::stage::{PLAIN, Program, perform};
 
 const WAIT: &str = "while [ ! -e /tmp/stop ]; do sleep 0.2; done";
 
-/// A program of ours.
+/// Describes one of Dray's own test binaries, with a busybox client.
 fn own<'a>(name: &'a str, image: &'a str, command: &'a [&'a str], memory: &'a str) -> Program<'a> {
     Program { name, image, command, args: &[], memory, client: "busybox", ..PLAIN }
 }
 
-/// What it can hold and what moves.
+/// The kernel objects that `dray-state` can hold and that migration supports.
 const MOVES: [&str; 17] = [
     "monotonic",
     "boottime",
@@ -44,7 +45,8 @@ fn timers_queues_signals_and_ipc() -> Result<()> {
     })
 }
 
-/// It isn't moved for the object it holds, and goes on where it is.
+/// Checks that a task holding `object` is refused migration with a message containing `says`, and keeps
+/// running unharmed.
 fn stays(object: &str, says: &str) -> Result<()> {
     let program = own(object, "dray-state", &["/bin/dray-state"], "64Mi");
     perform(Program { args: &[object], ..program }, |stage| {
@@ -67,7 +69,7 @@ fn an_eventfd_that_is_a_semaphore_stays_and_says_so() -> Result<()> {
     stays("semaphore-fd", "an eventfd made with EFD_SEMAPHORE")
 }
 
-/// All of 96 MiB is written over and over, as fast as a processor can.
+/// A load that rewrites 96 MiB continuously, as fast as the CPU allows.
 const DIRTY: Program<'_> = Program {
     name: "dirty",
     image: "dray-load",

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use dray_e2e::stage::{PLAIN, Program, perform};
 
-/// Starts wrk, and interrupts it when told to stop: it then says what it saw.
+/// Returns a script that runs wrk until `/tmp/stop` exists, then interrupts it and prints its report.
 fn wrk(connections: u32, url: &str) -> String {
     format!(
         "wrk -t 1 -c {connections} -d 3600s --timeout 60s --latency {url} >/tmp/wrk 2>&1 & p=$!
@@ -11,7 +11,7 @@ fn wrk(connections: u32, url: &str) -> String {
     )
 }
 
-/// How many requests wrk had answered; no connection broke, and nothing but success was answered.
+/// Returns the number of completed requests in wrk's report. Fails on socket errors or non-2xx responses.
 fn answered(said: &str) -> Result<u64> {
     ensure!(!said.contains("Socket errors") && !said.contains("Non-2xx"), "{said}");
     let line = said.lines().find(|line| line.contains(" requests in "));
@@ -19,7 +19,7 @@ fn answered(said: &str) -> Result<u64> {
     count.with_context(|| format!("wrk: {said}"))
 }
 
-/// The number after a word.
+/// Parses the number that follows `word` in `text`.
 fn figure(text: &str, word: &str) -> Result<u64> {
     let found = text
         .split_once(&format!("{word} "))
@@ -27,13 +27,14 @@ fn figure(text: &str, word: &str) -> Result<u64> {
     found.with_context(|| format!("no number after {word} in {text:?}"))
 }
 
-/// Every answer that wrk counted was counted by the server too, and at most one more for each connection.
+/// Checks that the server counted every request that wrk completed, plus at most one per connection and two
+/// extra.
 fn same_count(said: &str, served: u64, connections: u64) -> Result<()> {
     let answered = answered(said)?;
-    println!("{answered} answers; {}", said.lines().filter(|line| line.contains("99%")).collect::<String>());
+    println!("{answered} responses; {}", said.lines().filter(|line| line.contains("99%")).collect::<String>());
     ensure!(
         (answered..=answered + connections + 2).contains(&served),
-        "{served} served, {answered} answered"
+        "the server counted {served} requests, but wrk completed {answered}"
     );
     Ok(())
 }
@@ -55,11 +56,11 @@ fn nginx_with_keep_alive() -> Result<()> {
         stage.answers(&format!("wget -q -O /dev/null {url}/"))?;
         let said = stage.moved_under(&wrk(100, &format!("{url}/large.txt")))?;
         let status = stage.run(&format!("wget -q -O - {url}/status"))?;
-        // `server accepts handled requests`, and below it the numbers.
+        // nginx's status page has the line `server accepts handled requests`, followed by the numbers.
         let numbers: Vec<u64> = status.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         let [_, accepted, handled, requests, ..] = numbers[..] else { anyhow::bail!("{status}") };
-        // wrk's 100 and the one by which it tries the address, and one for each wget.
-        ensure!(accepted == handled && accepted <= 103, "connections were made again: {status}");
+        // Expect wrk's 100 connections, its one probe of the address, and one per wget.
+        ensure!(accepted == handled && accepted <= 103, "clients had to reconnect: {status}");
         same_count(&said, requests, 100)
     })
 }

@@ -1,9 +1,10 @@
-//! Programs of many small processes.
+//! Migration of shell scripts that consist of many small processes.
 
 use anyhow::{Result, ensure};
 use dray_e2e::stage::{PLAIN, Program, perform};
 
-/// Numbers go through four processes and three full pipes; the last one knows what must come.
+/// Script that passes numbers through four processes and three full pipes. The last process verifies the
+/// sequence.
 const PIPELINE: &str = r#"
 seq 1 1000000000 \
     | awk '{ print $1, $1 * 2 }' \
@@ -11,7 +12,8 @@ seq 1 1000000000 \
     | awk -F: 'NF != 2 || $1 != NR || $2 != 2 * NR { bad++ } NR % 20000 == 0 { print "lines", NR, "bad", bad + 0; fflush() }'
 "#;
 
-/// Four loops that fork and wait all the time, with orphans for the init; each knows what must come back.
+/// Script with four loops that constantly fork, wait and leave orphans for init. Each loop verifies its
+/// children's results.
 const FORKS: &str = r#"
 loop() {
     n=0 bad=0
@@ -28,7 +30,8 @@ loop 1 & loop 2 & loop 3 &
 loop 4
 "#;
 
-/// Two loops that write to a volume as fast as they can, and read each file back from the disk.
+/// Script with two loops that write to a volume as fast as possible, and verify each file by reading it back
+/// from disk.
 const WRITERS: &str = r#"
 loop() {
     n=0 bad=0
@@ -44,7 +47,7 @@ loop 1 &
 loop 2
 "#;
 
-/// A script that only talks about itself.
+/// Describes a self-checking busybox script that serves no client.
 fn alone<'a>(name: &'a str, command: &'a [&'a str]) -> Program<'a> {
     Program { name, image: "busybox", command, args: &[], memory: "256Mi", client: "busybox", ..PLAIN }
 }

@@ -1,6 +1,7 @@
-//! A running cluster is upgraded machine by machine while a client talks to a task that migrates (`make test-upgrade`).
+//! Rolling upgrade of a running cluster, one machine at a time, while a client stays connected to a migrating
+//! task (`make test-upgrade`).
 //!
-//! The next release is simulated by the same binaries, see `dray_proto::version`.
+//! The same binaries simulate the next release; see `dray_proto::version`.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::Counting;
@@ -23,22 +24,22 @@ fn machine_by_machine_under_a_client() -> Result<()> {
         let client = cluster.count("redis-0", "node-3")?;
         cluster.simulate_next_release(true);
         for machine in cluster.node_names() {
-            ensure!(level(cluster)? == 1, "the level rose before {machine} was upgraded");
+            ensure!(level(cluster)? == 1, "the cluster version increased before {machine} was upgraded");
             upgrade(cluster, &machine)?;
             goes_everywhere(cluster, &client)
-                .with_context(|| format!("{machine} is the latest to be upgraded"))?;
+                .with_context(|| format!("after upgrading {machine}"))?;
         }
         rises(cluster)?;
-        goes_everywhere(cluster, &client).context("at the new level")?;
+        goes_everywhere(cluster, &client).context("at the new cluster version")?;
         old_agent_is_refused(cluster, &client)?;
         let tally = client.stop();
-        ensure!(tally.errors.is_empty() && tally.last == tally.requests, "the client: {tally:?}");
+        ensure!(tally.errors.is_empty() && tally.last == tally.requests, "client errors or wrong count: {tally:?}");
         println!("{} replies over one connection", tally.requests);
         Ok(())
     })
 }
 
-/// Starts the scheduler and the agent of a machine again.
+/// Restarts a machine's scheduler and agent, and waits until all nodes are ready.
 fn upgrade(cluster: &Cluster, machine: &str) -> Result<()> {
     cluster.restart(&machine.replace("node", "scheduler"))?;
     cluster.restart(machine)?;
@@ -48,7 +49,8 @@ fn upgrade(cluster: &Cluster, machine: &str) -> Result<()> {
     })
 }
 
-/// Redis goes to each node. Its client never notices, and whoever connects anew finds it.
+/// Migrates Redis to each node, checking that the connected client keeps working and that new connections
+/// reach Redis.
 fn goes_everywhere(cluster: &Cluster, client: &Counting) -> Result<()> {
     for target in cluster.node_names() {
         let source = cluster.running("redis-0")?.node;
@@ -62,21 +64,22 @@ fn goes_everywhere(cluster: &Cluster, client: &Counting) -> Result<()> {
     Ok(())
 }
 
-/// Each node has a container since before the upgrade. It can run a command, and reach Redis.
+/// Checks that the containers started before the upgrade, one per node, support `exec` and `logs` and can
+/// reach Redis.
 fn is_found(cluster: &Cluster) -> Result<()> {
     let ping = format!("echo PING | nc -w 5 {} 6379", cluster.task("redis-0")?.ip);
     for task in ["counter-0", "counter-1", "counter-2"] {
         let said = cluster.ctl(&["exec", task, "--", "sh", "-c", &ping])?;
-        ensure!(said.trim() == "+PONG", "{task} hears {said:?}");
+        ensure!(said.trim() == "+PONG", "{task} got the reply {said:?}");
         ensure!(cluster.ctl(&["logs", task, "--tail", "1"])?.starts_with("count "), "{task} has no log");
     }
     Ok(())
 }
 
-/// Waits until the cluster is at the next level.
+/// Waits until the cluster version has increased to 2.
 fn rises(cluster: &Cluster) -> Result<()> {
-    wait::settled("the level to rise", SOON, || {
-        ensure!(level(cluster)? == 2, "it is still the first");
+    wait::settled("the cluster version to increase", SOON, || {
+        ensure!(level(cluster)? == 2, "the cluster version is still 1");
         Ok(())
     })
 }
@@ -84,14 +87,15 @@ fn rises(cluster: &Cluster) -> Result<()> {
 fn level(cluster: &Cluster) -> Result<u64> {
     let status: serde_json::Value =
         serde_json::from_str(&cluster.ctl(&["cluster", "status", "-o", "json"])?)?;
-    status["level"].as_u64().context("the status has no level")
+    status["level"].as_u64().context("the status has no cluster version")
 }
 
-/// An agent that is downgraded after the level has risen logs both versions. It joins again once it is upgraded.
+/// Checks that an agent downgraded after the cluster version increased logs both protocol versions, and
+/// rejoins once it is upgraded.
 fn old_agent_is_refused(cluster: &mut Cluster, client: &Counting) -> Result<()> {
     cluster.simulate_next_release(false);
     cluster.restart("node-1")?;
-    wait::settled("the old agent to log its refusal", SOON, || {
+    wait::settled("the old agent to log the version mismatch", SOON, || {
         let log = cluster.log("node-1")?;
         ensure!(
             log.contains("speaks version 1 of the agent protocol, and the cluster speaks version 2"),

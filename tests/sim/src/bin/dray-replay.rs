@@ -1,6 +1,8 @@
-//! Measures the shipped balancer: on traces of real clusters, and for the time of a round in a large one.
+//! Benchmarks the production load balancer: its results on traces of real clusters, and the duration of a
+//! balancing round in a large cluster.
 //!
-//! `dray-replay [DIRECTORY [usage|openb|scale]...]`. The traces aren't part of the repository: docs/load-balancing.md names them.
+//! Usage: `dray-replay [DIRECTORY [usage|openb|scale]...]`. The traces aren't in the repository;
+//! docs/load-balancing.md lists them.
 
 use anyhow::{Context, Result};
 use dray_model::balancer::BalancerMode;
@@ -13,7 +15,8 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Instant;
 
-/// The first hour fixes the blind start: its migrations count, its shortage doesn't.
+/// Steps in the first hour, when the balancer corrects the usage-blind initial placement. Migrations in this
+/// hour are counted; unserved demand isn't.
 const WARM_UP_STEPS: usize = 12;
 const STEPS: usize = 288;
 
@@ -22,7 +25,7 @@ fn main() -> Result<()> {
     let wants = |part: &str| arguments.len() < 2 || arguments[1..].iter().any(|word| word == part);
     match arguments.first().map(Path::new).filter(|dir| dir.is_dir()) {
         None => println!(
-            "no traces: set TRACES to their directory (docs/load-balancing.md); only a round's time is measured"
+            "no traces found: set TRACES to their directory (see docs/load-balancing.md); measuring only the duration of a balancing round"
         ),
         Some(dir) => {
             wants("usage").then(|| usage(&dir.join("usage"))).transpose()?;
@@ -82,7 +85,8 @@ fn rows(text: &str) -> Vec<Vec<&str>> {
     text.lines().skip(1).map(|line| line.split(',').collect()).collect()
 }
 
-/// So many equal nodes that the day's highest total is at most `peak` of them. Tasks start where their requests spread evenly.
+/// Loads a one-day trace, with enough identical nodes that peak demand is at most the fraction `peak` of
+/// total capacity. The initial placement spreads requests evenly.
 #[expect(clippy::cast_possible_truncation, reason = "sizes and counts are far from the limits")]
 fn read_day(file: &Path, kind: &str, peak: f64) -> Result<Day> {
     let mut text = String::new();
@@ -111,16 +115,17 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<Day> {
     let (mut start, mut taken) = (vec![0; wants.len()], vec![0.0_f64; nodes]);
     for task in NumpyRng::default().permutation(wants.len()) {
         start[task] =
-            (0..nodes).min_by(|one, other| taken[*one].total_cmp(&taken[*other])).context("no node")?;
+            (0..nodes).min_by(|one, other| taken[*one].total_cmp(&taken[*other])).context("no node to place the task on")?;
         taken[start[task]] += requests[task];
     }
     Ok(Day { wants, start, nodes, cores })
 }
 
-/// Thousandths of a CPU, MiB, thousandths of a GPU.
+/// Resource amounts: CPU in millicores, memory in MiB, and GPU in thousandths.
 type Size = [u64; 3];
 
-/// How much of Alibaba's cluster is allocated when the first task stays pending. A node's GPUs count as one pool.
+/// Measures how much of Alibaba's cluster is allocated when the first task can't be placed. A node's GPUs
+/// count as one pool.
 fn openb(dir: &Path) -> Result<()> {
     let read = |name: &str, size: fn(&[u64]) -> Size| -> Result<Vec<Size>> {
         let text = std::fs::read_to_string(dir.join(name)).with_context(|| name.to_owned())?;
@@ -152,7 +157,7 @@ fn openb(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// How many tasks fit if each goes to the first node with the least `waste`.
+/// Returns how many tasks fit if each goes to the first node with the least `waste`.
 fn fit(mut free: Vec<Size>, tasks: &[Size], waste: fn(Size) -> u64) -> usize {
     let place = |task: &&Size| {
         let left = |node: &Size| {
@@ -169,7 +174,8 @@ fn fit(mut free: Vec<Size>, tasks: &[Size], waste: fn(Size) -> u64) -> usize {
     tasks.iter().take_while(place).count()
 }
 
-/// The tasks placed until the first needs a migration, those until no migration helps, and the migrations.
+/// Places tasks with Dray's planner. Returns how many fit without migrations, how many fit with migrations,
+/// and the number of migrations.
 fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
     let (mut model, mut first, mut migrations) = (Model::default(), None, 0);
     nodes.iter().for_each(|[cpu, mib, gpu]| model.add_node(*cpu, mib << 20, [("gpu".into(), *gpu)].into()));
@@ -191,7 +197,7 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
     (first.unwrap_or(tasks.len()), tasks.len(), migrations)
 }
 
-/// The time of one round with 5,000 nodes and 50,000 tasks, of which a tenth of the nodes are overloaded.
+/// Times one balancing round with 5,000 nodes and 50,000 tasks, where a tenth of the nodes are overloaded.
 fn scale() -> Result<()> {
     const NODES: usize = 5_000;
     for replicas in [100, 5_000] {
@@ -219,7 +225,7 @@ fn scale() -> Result<()> {
         rounds.sort();
         let (took, summed, planned) = rounds[4];
         println!(
-            "a round with 5,000 nodes and workloads of {replicas}: {took:.0?} ({summed:.0?} to add up loads), {planned} migrations"
+            "balancing round with 5,000 nodes and {replicas} replicas per workload: {took:.0?} ({summed:.0?} to aggregate loads), {planned} migrations"
         );
     }
     Ok(())

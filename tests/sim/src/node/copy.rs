@@ -1,5 +1,5 @@
-//! The source's end of a transfer: rounds of what a running task has written,
-//! then the rest of the frozen one. When to freeze is decided by `agent-core`.
+//! The source side of a simulated migration: pre-copy rounds of dirty pages, then the final transfer of the
+//! frozen task. `agent-core` decides when to freeze.
 
 use super::receive::Frozen;
 use super::work::{Job, Step, Task};
@@ -14,42 +14,41 @@ use dray_model::migration::{Engine, Figures, Freeze, Terms};
 use dray_model::spec::{MigrationMode, OnTimeout};
 use std::time::Duration;
 
-/// What a page stands for, in bytes.
+/// Bytes of real memory that one simulated page represents.
 const PAGE_BYTES: u64 = 2 << 20;
-/// How long one side waits for the other.
+/// How long one side of a transfer waits for the other.
 pub(super) const PATIENCE_MS: u64 = 5_000;
 
-/// One round of a transfer.
+/// The memory pages sent in one round of a migration.
 #[derive(Debug, Clone)]
 pub struct Round {
-    /// The migration.
     pub migration: MigrationId,
-    /// Names the worker that sends it: another one begins anew.
+    /// Identifies the sending job. A different stream ID means that the transfer started over.
     pub stream: u64,
-    /// Counts from one.
+    /// Round number, starting at 1.
     pub number: u32,
-    /// Pages and what is in them.
+    /// Page indexes with their contents.
     pub pages: Vec<(usize, u64)>,
 }
 
-/// What a source knows of its transfer.
+/// The source's state of a migration transfer.
 #[derive(Debug, Clone)]
 pub(super) struct Copy {
     stream: u64,
     converge: Converge,
-    /// What the target has.
+    /// The memory contents that the target has acknowledged.
     there: Option<Memory>,
-    /// What it will have once it confirms the last round.
+    /// The memory contents that the target will have once it acknowledges the last round.
     sent: Option<Memory>,
-    /// What the last look has found, and which pages of it the target lacks.
+    /// Memory at the last scan, and the pages of it that the target lacks.
     found: Option<(Memory, Vec<(usize, u64)>)>,
     round: u32,
-    /// Whether the target is to say that it has the last round.
+    /// Whether the last round still awaits the target's acknowledgment.
     waits: bool,
     pub(super) phase: Phase,
-    /// How often it was frozen at a bad moment.
+    /// Number of freezes that hit a transient blocker.
     pub(super) busy: u32,
-    /// Whether it was told to give up when it couldn't.
+    /// Whether cancellation was requested while the freeze couldn't be interrupted.
     pub(super) cancelled: bool,
     began_ms: u64,
     scanned_ms: Option<u64>,
@@ -57,18 +56,18 @@ pub(super) struct Copy {
     last: Sample,
 }
 
-/// How far a transfer is.
+/// The phase of a transfer on the source node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The task runs, and is copied.
+    /// Pre-copy: the task runs while its memory is copied.
     Copying,
-    /// It is being frozen and dumped, which can't be called off.
+    /// The task is being frozen and dumped, which can't be interrupted.
     Freezing,
-    /// It is dumped, and the rest is sent.
+    /// The dump is done, and the remaining state is being sent.
     Carrying,
 }
 
-/// What the last round has taken.
+/// Size and duration of the last pre-copy round.
 #[derive(Debug, Clone, Copy, Default)]
 struct Sample {
     bytes: u64,
@@ -77,7 +76,7 @@ struct Sample {
 }
 
 impl Peer {
-    /// How much memory it carries.
+    /// Returns the bytes of task memory that the message carries.
     fn bytes(&self) -> u64 {
         match self {
             Peer::Pages(round) | Peer::Checkpoint { round, .. } => round.pages.len() as u64 * PAGE_BYTES,
@@ -121,7 +120,7 @@ impl Copy {
         }
     }
 
-    /// Whether the target has not said that it has a round.
+    /// Whether `round` still awaits the target's acknowledgment.
     pub(super) fn waits_for(&self, round: u32) -> bool {
         self.waits && self.round == round
     }
@@ -137,7 +136,7 @@ impl Copy {
         self.last.took_ms = now_ms.saturating_sub(self.last.began_ms);
     }
 
-    /// What the target doesn't have.
+    /// Returns the pages whose current contents the target doesn't have.
     fn pending(&self, memory: &Memory) -> Vec<(usize, u64)> {
         let there = |page: usize| self.there.and_then(|there| there.get(page).copied());
         let pages = memory.iter().copied().enumerate();
@@ -146,7 +145,7 @@ impl Copy {
 
     fn measure(&mut self, pending: usize, now_ms: u64) -> Measured {
         let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
-        // What isn't copied beforehand has no say in when to freeze.
+        // Without pre-copy, dirty pages don't influence when to freeze.
         let pages = if self.converge.has_rounds() { pending as u64 } else { 0 };
         Measured {
             elapsed: since(self.began_ms),
@@ -162,11 +161,11 @@ impl Copy {
 }
 
 impl Node {
-    /// Looks what was written, and does what the core says.
+    /// Scans for dirty pages and follows `agent-core`'s verdict: send, throttle, wait, freeze or cancel.
     pub(super) fn scan(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<Event> {
         let Task::Send(migration, copy) = &mut job.task else { return None };
         let memory = self.kernel.containers.get(id).filter(|c| c.state == State::Running).map(|c| c.memory);
-        let Some(memory) = memory else { return self.failed_to_send(id, copy.phase, "it isn't running") };
+        let Some(memory) = memory else { return self.failed_to_send(id, copy.phase, "container is not running") };
         let pending = copy.pending(&memory);
         let measured = copy.measure(pending.len(), fabric.now_ms);
         let decision = copy.converge.next(&measured, self.leave(migration.migration));
@@ -200,7 +199,7 @@ impl Node {
         }
     }
 
-    /// Sends what was found.
+    /// Sends the dirty pages found by the last scan as a pre-copy round.
     pub(super) fn send_round(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<Event> {
         let Task::Send(migration, copy) = &mut job.task else { return None };
         let (memory, pages) = copy.found.take()?;
@@ -211,7 +210,8 @@ impl Node {
         None
     }
 
-    /// Sends the rest; the answer ends the work, or the wait for it.
+    /// Sends the remaining pages and the frozen task. The target's acknowledgment, or a timeout, finishes the
+    /// job.
     pub(super) fn carry(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<Event> {
         let Task::Send(migration, copy) = &mut job.task else { return None };
         let container = self.kernel.containers.get(id)?;
@@ -240,7 +240,7 @@ impl Node {
         self.agent.jobs.insert(id.clone(), job);
     }
 
-    /// The target has answered.
+    /// Handles the target's acknowledgment or rejection of a round.
     pub(super) fn was_sent(&mut self, stream: u64, round: u32, taken: bool, fabric: &mut Fabric) {
         let jobs = self.agent.jobs.iter_mut();
         let mut sends = jobs.filter_map(|(id, job)| match &mut job.task {
@@ -265,14 +265,14 @@ impl Node {
                 Phase::Copying => self.after(2, Timer::Work(id, number, Step::Scan), fabric),
                 Phase::Freezing | Phase::Carrying => self.come_to(&id, number, Point::SourceSent, 1, fabric),
             }
-        } else if let Some(event) = self.failed_to_send(&id, phase, "the target refused it") {
+        } else if let Some(event) = self.failed_to_send(&id, phase, "target rejected the round") {
             self.agent.jobs.remove(&id);
             self.happened(&id, event, fabric);
         }
     }
 
-    /// It could not be sent. Who copies puts the quota back; who froze the
-    /// task has done so before.
+    /// Builds the event for a failed transfer. During pre-copy this also restores the CPU quota; in later
+    /// phases the freeze or the thaw restores it.
     pub(super) fn failed_to_send(&mut self, id: &InstanceId, phase: Phase, message: &str) -> Option<Event> {
         if phase == Phase::Copying {
             self.lift(id);

@@ -1,4 +1,4 @@
-//! The volumes on this machine's disk: they outlive the agent and a boot.
+//! Volumes on a simulated node's disk. They survive agent restarts and reboots.
 
 use super::{FromNode, Node, Peer, name, number_of_address};
 use crate::fabric::Fabric;
@@ -8,11 +8,11 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is in a volume: how often a container was started with it.
+/// The simulated contents of a volume: the number of times a container has started with it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Written(pub u64);
 
-/// One volume in a snapshot.
+/// One volume's part of a consistency group snapshot.
 #[derive(Debug, Clone)]
 pub struct SnapshotPart {
     replica: VolumeDir,
@@ -21,7 +21,8 @@ pub struct SnapshotPart {
 }
 
 impl Node {
-    /// A container starts, and writes to its volume. Says whether it finds what must be there.
+    /// Simulates a starting container's write to its volumes. Returns false if a volume that should exist is
+    /// missing.
     pub(super) fn write_volume(&mut self, task: &TaskAssignment) -> bool {
         let has_volumes = task.template.has_volumes();
         let written = match task.volumes.first().filter(|_| has_volumes) {
@@ -31,19 +32,19 @@ impl Node {
             None => return true,
         };
         written.0 += 1;
-        // All volumes of a task get the same, so that a difference shows that they are of different moments.
+        // All volumes of a task get the same value, so a difference reveals an inconsistent snapshot.
         let written = *written;
         self.volumes.extend(task.volumes.iter().map(|volume| (volume.dir.clone(), written)));
         true
     }
 
-    /// What a task that leaves has in its volume.
+    /// Returns the volume contents of an instance that is migrating away.
     pub(super) fn written(&self, id: &InstanceId) -> Option<Written> {
         let assigned = self.assigned(id).and_then(|task| task.volumes.first());
         assigned.and_then(|volume| self.volumes.get(&volume.dir)).copied()
     }
 
-    /// Puts away what a task that arrives has in its volume.
+    /// Stores the volume contents of an instance that is migrating in.
     pub(super) fn bring(&mut self, id: &InstanceId, written: Option<Written>) {
         let mut incoming =
             self.page.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
@@ -51,7 +52,7 @@ impl Node {
         self.volumes.extend(dirs.filter_map(|dir| Some((dir, written?))));
     }
 
-    /// Removes the volumes that the log gives up, unless something here may still use them.
+    /// Removes the volumes that the assignment discards, unless a local container may still use them.
     pub(super) fn discard_volumes(&mut self, fabric: &mut Fabric) {
         for dir in self.given_up() {
             if self.volumes.remove(&dir).is_some() {
@@ -60,7 +61,7 @@ impl Node {
         }
     }
 
-    /// The volumes that can be removed, or are gone already.
+    /// Returns the discarded volumes that are safe to remove or already gone.
     pub(super) fn given_up(&self) -> BTreeSet<VolumeDir> {
         let leaving = || self.kernel.containers.keys().filter(|id| self.assigned(id).is_none());
         let is_used =
@@ -70,7 +71,7 @@ impl Node {
         orders.filter(|dir| !is_used(dir)).cloned().collect()
     }
 
-    /// Sends a snapshot of each consistency group to the node that keeps its replica.
+    /// Sends a snapshot of each consistency group to the node that holds its replica.
     pub(super) fn send_copies(&self, fabric: &mut Fabric) {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (dir, duty) in &self.page.volumes {
@@ -90,7 +91,8 @@ impl Node {
         }
     }
 
-    /// Commits a snapshot, and says so. A real connection keeps the order of snapshots; here an overtaken one is dropped.
+    /// Commits a snapshot to the local replica and reports it. A real connection keeps snapshots in order;
+    /// here a reordered, older one is dropped.
     pub(super) fn take_copy(&mut self, from: u64, at_ms: u64, parts: Vec<SnapshotPart>, fabric: &mut Fabric) {
         let keeps = |part: &SnapshotPart| {
             let duty = self.page.volumes.get(&part.replica);

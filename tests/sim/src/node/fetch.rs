@@ -1,5 +1,5 @@
-//! After a post-copy: the target asks for the memory that did not come along,
-//! again and again, and the source answers as long as it has it.
+//! Simulated post-copy: the target keeps requesting missing pages, and the source serves them as long as it
+//! has the frozen task.
 
 use super::{Node, Peer, Timer, exited, number_of};
 use crate::fabric::Fabric;
@@ -9,18 +9,18 @@ use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::Side;
 
-/// How many pages go with one answer.
+/// Maximum number of pages in one post-copy response.
 const AT_ONCE: usize = 1;
 
 impl Node {
-    /// An agent that begins goes on asking.
+    /// Resumes fetching for all containers with missing pages, after an agent restart.
     pub(super) fn fetch_all(&self, fabric: &mut Fabric) {
         for (id, _) in self.kernel.containers.iter().filter(|(_, container)| container.missing != 0) {
             self.after(1, Timer::Fetch(id.clone()), fabric);
         }
     }
 
-    /// Asks for what a container lacks; one whose source is gone is killed.
+    /// Requests a container's missing pages, or kills the container if its source node is gone.
     pub(super) fn fetch(&mut self, id: &InstanceId, fabric: &mut Fabric) {
         let Some(container) = self.kernel.containers.get(id) else { return };
         if container.missing == 0 || container.state == State::Exited {
@@ -36,23 +36,24 @@ impl Node {
                 let (peer, migration) = (number_of(&migration.peer), migration.migration);
                 peer.map(|peer| self.tell(peer, Peer::Want { migration, pages }, fabric));
             }
-            // A ledger may be behind.
+            // The persisted assignment may be stale, so wait for one from the leader.
             None if !is_current => {}
             None => self.lose_memory(id, fabric),
         }
     }
 
-    /// Only what runs: nothing of the others has to be undone.
+    /// Kills a container whose missing pages are lost. Only a running container needs this; in other states
+    /// there is nothing to undo.
     fn lose_memory(&mut self, id: &InstanceId, fabric: &mut Fabric) {
         if self.state(id) == Some(State::Running) {
-            fabric.note(|| format!("{id} has lost its memory"));
+            fabric.note(|| format!("{id} is killed: its post-copy pages are lost"));
             self.set_state(id, State::Exited);
             self.fell.insert(id.clone());
             self.happened(id, exited(id, fabric.now_ms), fabric);
         }
     }
 
-    /// Source: answers from what is frozen here.
+    /// On the source, answers a page request from the frozen container's memory.
     pub(super) fn lend(&self, to: u64, migration: MigrationId, wanted: u16, fabric: &mut Fabric) {
         if !self.up {
             return;
@@ -72,7 +73,7 @@ impl Node {
         self.tell(to, Peer::Have { migration, pages }, fabric);
     }
 
-    /// Target: takes in what has come.
+    /// On the target, installs the pages that the source sent.
     pub(super) fn fill(
         &mut self,
         migration: MigrationId,

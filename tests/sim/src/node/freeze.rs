@@ -1,5 +1,5 @@
-//! The source's freeze: CRIU begins, the task is frozen and dumped, and set
-//! running again if the log has decided so.
+//! The simulated freeze on the source node: CRIU starts, the task is frozen and dumped, and it is thawed
+//! again if the migration is aborted.
 //!
 //! ```text
 //! converged -> CRIU starts -> quota back, frozen -> dumping -> frozen (dumped) -> sent -> thaw | removed
@@ -15,22 +15,21 @@ use crate::points::Point;
 use agent_core::Event;
 use dray_model::ids::InstanceId;
 
-/// How often a task is frozen that was at a bad moment.
+/// Maximum number of freeze retries after a transient blocker.
 const BUSY_TRIES: u32 = 3;
 
 impl Node {
-    /// CRIU begins, and the task is frozen. One that can't begin leaves it as
-    /// it was.
+    /// Starts CRIU and freezes the task. If CRIU fails to start, the task keeps running.
     pub(super) fn freeze(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<Event> {
         let Task::Send(migration, copy) = &mut job.task else { return None };
         if self.state(id) != Some(State::Running) {
-            return self.failed_to_send(id, copy.phase, "it isn't running");
+            return self.failed_to_send(id, copy.phase, "container is not running");
         }
         copy.phase = Phase::Freezing;
         if fabric.dice.chance(30) {
-            return self.let_go(id, "CRIU didn't start");
+            return self.let_go(id, "CRIU failed to start");
         }
-        // What can't be put back in front of a freeze is put back after it.
+        // Restoring the CPU quota before the freeze may fail; the thaw then restores it.
         if !fabric.dice.chance(50) {
             self.lift(id);
         }
@@ -44,7 +43,7 @@ impl Node {
         None
     }
 
-    /// CRIU dumps what is frozen, unless some connection is half made.
+    /// Dumps the frozen task, unless a simulated half-open connection blocks the dump.
     pub(super) fn dump(&mut self, id: &InstanceId, job: &Job, fabric: &mut Fabric) -> Option<Event> {
         if fabric.dice.chance(70) {
             return self.freeze_again(id, job.clone(), fabric);
@@ -54,18 +53,18 @@ impl Node {
         None
     }
 
-    /// Frozen at a bad moment: it runs on for a little.
+    /// Handles a transient blocker: lets the task run briefly, then retries the freeze.
     fn freeze_again(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<Event> {
         let Task::Send(_, copy) = &mut job.task else { return None };
         copy.busy += 1;
         fabric.refrozen += 1;
         let gives_up = copy.busy > BUSY_TRIES || copy.cancelled;
         if fabric.dice.chance(50) {
-            // It can't be set running here; the log's word will do it.
+            // The thaw fails here; the task is thawed once the abort is in the Raft log.
             self.agent.held.insert(id.clone());
-            return self.failed_to_send(id, Phase::Freezing, "it could not be let go");
+            return self.failed_to_send(id, Phase::Freezing, "failed to thaw the task");
         }
-        let ended = self.let_go(id, "it was frozen at a bad moment");
+        let ended = self.let_go(id, "a transient blocker prevented the dump");
         if gives_up {
             return ended;
         }
@@ -75,7 +74,7 @@ impl Node {
         None
     }
 
-    /// It has its quota back, and runs.
+    /// Restores the task's CPU quota, thaws it, and returns a transfer failure event.
     fn let_go(&mut self, id: &InstanceId, message: &str) -> Option<Event> {
         self.lift(id);
         if self.state(id) == Some(State::Frozen) {
@@ -84,20 +83,21 @@ impl Node {
         self.failed_to_send(id, Phase::Freezing, message)
     }
 
-    /// CRIU holds it, and the rest can be sent.
+    /// Handles a finished dump: CRIU holds the task, and the final transfer can start.
     pub(super) fn dumped(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<Event> {
         let Task::Send(_, copy) = &mut job.task else { return None };
         self.agent.held.insert(id.clone());
         copy.phase = Phase::Carrying;
         if copy.cancelled {
-            return self.failed_to_send(id, Phase::Carrying, "no longer wanted");
+            return self.failed_to_send(id, Phase::Carrying, "canceled");
         }
         self.agent.jobs.insert(id.clone(), job.clone());
         self.come_to(id, job.number, Point::SourceFrozen, 0, fabric);
         Some(Event::Froze)
     }
 
-    /// Sets it running again, with its quota.
+    /// Thaws a frozen instance and restores its CPU quota. Kills the instance if it is no longer assigned or
+    /// frozen.
     pub(super) fn thaw(&mut self, id: &InstanceId, now_ms: u64) -> Event {
         self.agent.held.remove(id);
         if self.assigned(id).is_some() && self.state(id) == Some(State::Frozen) {

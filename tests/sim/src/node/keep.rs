@@ -1,4 +1,4 @@
-//! The files of checkpoints on this machine's disk: they outlive the agent and a boot.
+//! Checkpoint files on a simulated node's disk. They survive agent restarts and reboots.
 
 use super::{Node, Peer, Timer, number_of_address};
 use crate::fabric::Fabric;
@@ -7,13 +7,13 @@ use dray_model::assignment::{CheckpointAssignment, Duty};
 use dray_model::ids::CheckpointName;
 use std::collections::BTreeMap;
 
-/// How often it is looked for files that are missing.
+/// Interval between scans for missing checkpoint files.
 const LOOK_MS: u64 = 400;
 
-/// A checkpoint's file.
+/// A simulated checkpoint file: a container's saved counter and memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Saved {
-    /// Of what is in it.
+    /// Digest of the file's contents.
     pub digest: String,
     life: u64,
     counter: u64,
@@ -26,7 +26,8 @@ impl Saved {
         Saved { digest, life, counter, memory }
     }
 
-    /// A run that goes on from here under a number of its own, which writes memory as the first did.
+    /// Restores a container from this checkpoint, under a fresh execution ID that has the original's memory
+    /// write pattern.
     pub(super) fn again(&self, mut fresh: impl FnMut() -> u64, lease_ms: Option<u64>) -> Container {
         let mut life = fresh();
         while !Container::writes_alike(life, self.life) {
@@ -46,7 +47,7 @@ impl Node {
         }
     }
 
-    /// Removes what isn't assigned.
+    /// Removes checkpoint files that the assignment doesn't list.
     pub(super) fn drop_others(&mut self, fabric: &mut Fabric) {
         let assigned = &self.page.checkpoints;
         self.kept.retain(|name, _| {
@@ -73,14 +74,14 @@ impl Node {
         }
     }
 
-    /// Another agent wants a file.
+    /// Answers another agent's request for a checkpoint file.
     pub(super) fn give_file(&self, to: u64, name: CheckpointName, fabric: &mut Fabric) {
         if let Some(saved) = self.kept.get(&name).cloned() {
             self.tell(to, Peer::File { name, saved }, fabric);
         }
     }
 
-    /// A file has come; it is wanted still if it is the right one.
+    /// Stores a received checkpoint file if it is still assigned and its digest matches.
     pub(super) fn take_file(&mut self, name: CheckpointName, saved: Saved, fabric: &mut Fabric) {
         let wanted = self.page.checkpoints.get(&name).is_some_and(|order| match &order.duty {
             Duty::Keep { file } => file.digest == saved.digest,
@@ -92,7 +93,7 @@ impl Node {
         }
     }
 
-    /// The file to begin from, if it is here with all that it builds on.
+    /// Returns a checkpoint's file if it and the files of all its bases are on this node.
     pub(super) fn file_of(&self, name: &CheckpointName) -> Option<&Saved> {
         let mut next = Some(name);
         while let Some(name) = next {

@@ -1,4 +1,4 @@
-//! For how long a node may run its tasks.
+//! The simulated agent's lease, which limits how long a node may run its tasks without a leader.
 
 use super::{Node, Peer, Timer, number_of};
 use crate::fabric::Fabric;
@@ -7,7 +7,7 @@ use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Asking the others.
+/// A pending query that asks all peers when they last had contact with a leader.
 #[derive(Debug)]
 pub(super) struct Question {
     pub(super) number: u64,
@@ -16,13 +16,13 @@ pub(super) struct Question {
 }
 
 impl Node {
-    /// What is left of the lease.
+    /// Returns the time left on the lease, or 0 if it has expired.
     pub(super) fn remaining_ms(&self, now_ms: u64) -> u64 {
         let Some(sent_ms) = self.agent.sent_ms.max(self.agent.outage_ms) else { return 0 };
         fence::ends_ms(Duration::from_millis(self.lease_ms), sent_ms).saturating_sub(self.clock.local(now_ms))
     }
 
-    /// Passes what is left of the lease on to the shims of tasks that have one.
+    /// Passes the current lease expiry to the shims of all leased tasks.
     pub(super) fn renew_leases(&mut self, now_ms: u64) {
         let end_ms = self.clock.local(now_ms) + self.remaining_ms(now_ms);
         for task in self.page.tasks.values().filter(|task| task.on_node_loss.is_leased()) {
@@ -33,7 +33,7 @@ impl Node {
         }
     }
 
-    /// When a lease is half gone, asks the others whether there is a leader.
+    /// Once half of the lease has elapsed, asks the peers whether there is a leader.
     pub(super) fn look_after_lease(&mut self, fabric: &mut Fabric) {
         self.after((self.lease_ms / 4).max(500), Timer::Lease, fabric);
         let remaining_ms = self.remaining_ms(fabric.now_ms);
@@ -50,8 +50,8 @@ impl Node {
         self.after(500, Timer::Judge(number), fabric);
     }
 
-    /// Extends the lease if there is no leader. One that has ended stays so:
-    /// the task may have been given to another node since.
+    /// Extends the lease if the peers confirm that there is no leader. An expired lease is never extended,
+    /// because its tasks may have been reassigned.
     pub(super) fn judge(&mut self, number: u64, fabric: &mut Fabric) {
         let Some(question) = self.agent.question.take_if(|question| question.number == number) else {
             return;
@@ -61,7 +61,7 @@ impl Node {
             peers.map(|peer| question.answers.get(&peer).copied()).collect();
         let outage = fence::is_outage(Duration::from_millis(self.lease_ms), &answers);
         if outage && self.remaining_ms(fabric.now_ms) > 0 {
-            fabric.note(|| format!("node-{} goes on without a leader", self.id));
+            fabric.note(|| format!("node-{} extends its lease without a leader", self.id));
             self.agent.outage_ms = Some(question.asked_ms);
             self.renew_leases(fabric.now_ms);
         }

@@ -1,5 +1,5 @@
-//! The target's end of a transfer: what arrives is put away round by round,
-//! then the task is restored and held.
+//! The target side of a simulated migration: it stores each round of pages, then restores the task and holds
+//! it until the commit.
 
 use super::copy::{PATIENCE_MS, Round};
 use super::work::{Job, Step, Task};
@@ -11,20 +11,20 @@ use agent_core::{Event, Stage};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Engine;
 
-/// What a target knows of its transfer.
+/// The target's state of a migration transfer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Receiving {
-    /// Where it comes from.
+    /// ID of the source's transfer stream.
     stream: u64,
-    /// The last round that was put away.
+    /// Number of the last round that was stored.
     pub(super) round: u32,
-    /// One that wasn't yet.
+    /// A round that has arrived but isn't stored yet.
     pub(super) arrived: Option<Arrived>,
-    /// The task, once everything was.
+    /// The frozen task, once the final round is stored.
     last: Option<Frozen>,
 }
 
-/// A round that has arrived.
+/// A received round, with its sender and, in the final round, the frozen task.
 #[derive(Debug, Clone)]
 pub(super) struct Arrived {
     from: u64,
@@ -32,25 +32,24 @@ pub(super) struct Arrived {
     last: Option<Frozen>,
 }
 
-/// A frozen task, but for the memory that went before.
+/// The state of a frozen task, excluding its memory pages, which are sent in rounds.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Frozen {
-    /// The run.
     pub life: u64,
-    /// How far it has come.
+    /// The execution's progress when it was frozen.
     pub counter: u64,
-    /// Pages that don't come along.
+    /// Bitmask of the pages left for post-copy.
     pub missing: u16,
-    /// What is in its volume.
+    /// Contents of the task's volumes, if it has any.
     pub written: Option<Written>,
 }
 
 impl Node {
-    /// A round has arrived, and maybe the task itself. Takes it if it is the
-    /// next one; else the source is told that it won't be.
+    /// Handles an incoming round, which may include the frozen task. Accepts the next expected round, ignores
+    /// duplicates, and rejects all others.
     pub(super) fn arrived(&mut self, from: u64, round: Round, last: Option<Frozen>, fabric: &mut Fabric) {
         if self.has_round(&round) {
-            // The network has doubled it.
+            // A duplicate delivered by the network.
             return;
         }
         let arrived = Arrived { from, round, last };
@@ -65,7 +64,7 @@ impl Node {
         self.tell(from, Peer::Received { stream, round: number, taken }, fabric);
     }
 
-    /// The source is told that this target can't go on.
+    /// Rejects the pending round, so that the source learns that the target has failed.
     pub(super) fn refuse(&self, task: &Task, fabric: &mut Fabric) {
         if let Task::Receive(Receiving { arrived: Some(arrived), .. }) = task {
             self.tell_received(arrived, false, fabric);
@@ -80,8 +79,8 @@ impl Node {
         self.agent.jobs.values().filter_map(|job| receiving(&job.task)).any(known)
     }
 
-    /// The instance that waits for this round. A source sends only what is
-    /// prepared for it, and in its order.
+    /// Returns the instance that expects this round. The target must be prepared for the migration, and
+    /// rounds must arrive in order.
     fn awaits(&self, round: &Round) -> Option<InstanceId> {
         let assigned = self.page.migrations.get(&round.migration).filter(|_| self.up)?;
         let id = InstanceId { task: assigned.task.task.clone(), epoch: assigned.task.epoch };
@@ -101,7 +100,7 @@ impl Node {
         let known = self.agent.jobs.get(id).map(|job| (job.number, receiving(&job.task).map(|r| r.round)));
         let (number, round) = known.unwrap_or_else(|| (self.next_job(), None));
         let follows = self.page.migrations.get(&arrived.round.migration).is_some_and(|m| {
-            // Else the checkpoint carries all of it.
+            // Otherwise the final transfer carries all memory.
             m.terms.engine != Engine::None && !arrived.round.pages.is_empty()
         });
         let first = round.is_none();
@@ -119,7 +118,7 @@ impl Node {
         self.after(0, Timer::Work(id.clone(), number, step), fabric);
     }
 
-    /// Puts a round away, and waits for the next, unless it was the last.
+    /// Stores a received round, then waits for the next one unless it was the final round.
     pub(super) fn put(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<Event> {
         let Task::Receive(receiving) = &mut job.task else { return None };
         let arrived = receiving.arrived.clone()?;
@@ -141,7 +140,7 @@ impl Node {
         None
     }
 
-    /// The source is told that everything is here.
+    /// Acknowledges the final round to the source.
     pub(super) fn received(&mut self, id: &InstanceId, job: &Job, fabric: &mut Fabric) -> Option<Event> {
         if let Some(Receiving { arrived: Some(arrived), .. }) = receiving(&job.task) {
             self.tell_received(arrived, true, fabric);
@@ -153,7 +152,7 @@ impl Node {
     pub(super) fn restore(&mut self, id: &InstanceId, job: &Job, fabric: &mut Fabric) -> Option<Event> {
         let Frozen { life, counter, missing, written } = receiving(&job.task)?.last?;
         if fabric.dice.chance(40) {
-            return Some(Event::Broken { message: "no luck".into() });
+            return Some(Event::Broken { message: "injected failure".into() });
         }
         let memory = self.kernel.containers.get(id).map_or([0; PAGES], |waiting| waiting.memory);
         let held = Container { counter, memory, missing, state: State::Held, ..Container::begun(life, None) };
@@ -168,7 +167,7 @@ impl Node {
     }
 }
 
-/// What a worker that receives knows.
+/// Returns the transfer state if the job is receiving a migration.
 fn receiving(task: &Task) -> Option<&Receiving> {
     match task {
         Task::Receive(receiving) => Some(receiving),

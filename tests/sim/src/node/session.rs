@@ -1,4 +1,4 @@
-//! The agent's stream to a scheduler.
+//! The simulated agent's session with a scheduler.
 
 use super::{FromNode, Node, Timer, next_assignment};
 use crate::fabric::{Fabric, Host, Packet};
@@ -10,26 +10,26 @@ use dray_model::assignment::Assignment;
 use dray_model::ids::CheckpointName;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often the session is looked after.
+/// Interval at which the agent checks its session and sends due heartbeats.
 const LOOK_MS: u64 = 250;
-/// How long a session may be silent before it is given up.
+/// How long a session may be silent before the agent abandons it.
 const SILENCE_MS: u64 = 3_000;
 
-/// One session, as the agent sees it.
+/// The agent's side of a scheduler session.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) number: u64,
     scheduler: u64,
-    /// Whether the scheduler has let us in.
+    /// Whether the scheduler has accepted the session.
     joined: bool,
     heartbeat_ms: u64,
     assignment: Assignment,
     sent: Reports,
-    /// Which files it was told of; none before it was told which there are.
+    /// Digests of the checkpoint files reported in this session; `None` until the first full report.
     sent_kept: Option<BTreeMap<CheckpointName, String>>,
-    /// The removed volumes that it was told of.
+    /// Removed volumes already reported in this session.
     sent_volumes: BTreeSet<VolumeDir>,
-    /// When each heartbeat that isn't acknowledged was sent, on our clock.
+    /// Local send time of each unacknowledged heartbeat, by sequence number.
     beats: BTreeMap<u64, u64>,
     sequence: u64,
     last_beat_ms: u64,
@@ -43,7 +43,7 @@ impl Node {
         match &self.agent.session {
             None => self.open_session(fabric),
             Some(session) if now_ms - session.last_heard_ms > SILENCE_MS => {
-                fabric.note(|| format!("node-{} gives its session up", self.id));
+                fabric.note(|| format!("node-{} session timed out", self.id));
                 self.agent.session = None;
                 self.open_session(fabric);
             }
@@ -96,7 +96,7 @@ impl Node {
         }
     }
 
-    /// A scheduler says something in a session.
+    /// Handles a session message from a scheduler.
     pub(super) fn receive(&mut self, number: u64, message: ToNode, fabric: &mut Fabric) {
         let Some(session) = self.agent.session.as_mut().filter(|session| session.number == number) else {
             return;
@@ -131,7 +131,8 @@ impl Node {
         }
     }
 
-    /// Counts only once the full set of this session is known.
+    /// Renews the lease on a heartbeat acknowledgment, but only once the session has delivered a full
+    /// assignment.
     fn acknowledged(&mut self, sequence: u64, fabric: &mut Fabric) {
         let Some(session) = self.agent.session.as_mut().filter(|s| s.assignment.generation > 0) else {
             return;
@@ -144,7 +145,7 @@ impl Node {
         }
     }
 
-    /// Tells what is new.
+    /// Reports to the scheduler what has changed since the last report.
     pub(super) fn report(&mut self, now: Reports, fabric: &mut Fabric) {
         let (kept, here) = (self.digests(), self.about().peer_address);
         let gone = self.given_up();

@@ -1,5 +1,5 @@
-//! The steps of a move, by the names of the agents' failpoints: what follows
-//! each of them, and what becomes of a move that fails there.
+//! The steps of a simulated migration, named after the agents' failpoints: what follows each step, and what
+//! happens if it fails.
 
 use super::copy::Phase;
 use super::work::{Job, Step, Task};
@@ -10,16 +10,17 @@ use agent_core::Event;
 use dray_model::ids::InstanceId;
 use dray_model::migration::Figures;
 
-/// What is said of a step that was struck.
-const STRUCK: &str = "no luck at this point";
+/// Error message of a step that an injected fault made fail.
+const STRUCK: &str = "injected failure at failpoint";
 
 impl Node {
-    /// Lets a worker come to a point, after so long.
+    /// Schedules a job to reach `point` after `ms` milliseconds.
     pub(super) fn come_to(&self, id: &InstanceId, number: u64, point: Point, ms: u64, fabric: &mut Fabric) {
         self.after(ms, Timer::Work(id.clone(), number, Step::At(point)), fabric);
     }
 
-    /// A worker has come to a point: it goes on at once, later, or not.
+    /// Handles a job reaching a failpoint. Depending on the armed injection, the job continues, is delayed,
+    /// or fails.
     pub(super) fn reach(
         &mut self,
         id: &InstanceId,
@@ -33,14 +34,14 @@ impl Node {
         let wait_ms = match strike {
             Strike::Fail => return self.fail_at(id, &job.task, point, fabric),
             Strike::Pause => fabric.dice.delay(50..2_500, 3_000..14_000),
-            // The step is not over when that happens.
+            // Delay the step so that it is still in progress when the fault hits.
             Strike::Kill | Strike::KillPeer | Strike::KillLeader | Strike::Cut => fabric.dice.range(1..400),
         };
         self.after(wait_ms, Timer::Work(id.clone(), job.number, Step::Past(point)), fabric);
         None
     }
 
-    /// The node at the other end of an instance's move.
+    /// Returns the node at the other end of an instance's migration.
     fn peer_of(&self, id: &InstanceId) -> Option<u64> {
         let assigned = || {
             let mine = self.page.migrations.values().find(|m| m.task.task == id.task);
@@ -49,7 +50,7 @@ impl Node {
         self.agent.peers.get(id).copied().or_else(assigned)
     }
 
-    /// What follows a point.
+    /// Runs the migration step that follows a failpoint.
     pub(super) fn pass(
         &mut self,
         id: &InstanceId,
@@ -86,8 +87,8 @@ impl Node {
         None
     }
 
-    /// Up to the freeze nothing has happened to the task. What must be done
-    /// once the log has decided is tried again.
+    /// Returns the event for a step that fails at `point`. A failure before the freeze leaves the task
+    /// untouched. Steps after the commit or abort are retried.
     fn fail_at(&mut self, id: &InstanceId, task: &Task, point: Point, fabric: &mut Fabric) -> Option<Event> {
         let message = STRUCK.to_owned();
         match point {
@@ -101,7 +102,7 @@ impl Node {
             Point::SourceFrozen | Point::SourceSending | Point::SourceSent => {
                 self.failed_to_send(id, Phase::Carrying, STRUCK)
             }
-            // What is released or thawed goes back to where it was held.
+            // A failed thaw or release returns the instance to its frozen or held stage.
             Point::SourceThawing => Some(Event::ThawFailed { message }),
             Point::TargetCommitted | Point::TargetFilling => Some(Event::Restored { steps: Vec::new() }),
             Point::SourceCommitted | Point::TargetRemoving => Some(Event::RemoveFailed { message }),

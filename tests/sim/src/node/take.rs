@@ -1,4 +1,5 @@
-//! A checkpoint: the task is frozen for a moment, and the file is there or not.
+//! Simulates taking a checkpoint: the task is frozen briefly, and the file is written completely or not at
+//! all.
 
 use super::{Node, Saved};
 use crate::fabric::Fabric;
@@ -15,7 +16,7 @@ impl Node {
         order: &CheckpointAssignment,
         fabric: &mut Fabric,
     ) -> Event {
-        let failed = |frozen| Event::CaptureFailed { message: "no luck".into(), frozen };
+        let failed = |frozen| Event::CaptureFailed { message: "injected failure".into(), frozen };
         let Duty::Take { leave_running, .. } = order.duty else { return failed(false) };
         if self.state(id) != Some(State::Running) || fabric.dice.chance(100) {
             return failed(false);

@@ -1,5 +1,5 @@
-//! The agent's workers: each action takes a while, may fail, may be told to
-//! give up, and changes the kernel at one moment.
+//! The simulated agent's background jobs. Each action takes a random time, may fail or be canceled, and
+//! changes the kernel atomically.
 
 use super::copy::{Copy, Phase};
 use super::receive::Receiving;
@@ -11,17 +11,17 @@ use agent_core::{Action, Event, Stage};
 use dray_model::assignment::{CheckpointAssignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 
-/// How soon a committed task asks again for its lease.
+/// Interval at which a task committed to this node rechecks for a valid lease.
 const LEASE_RETRY_MS: u64 = 200;
 
-/// What a worker is at.
+/// An action in progress on one instance.
 #[derive(Debug, Clone)]
 pub(super) struct Job {
     pub(super) number: u64,
     pub(super) task: Task,
 }
 
-/// What a worker does.
+/// The action that a job performs, with its state.
 #[derive(Debug, Clone)]
 pub(super) enum Task {
     Start(TaskAssignment),
@@ -35,45 +35,45 @@ pub(super) enum Task {
     Thaw,
 }
 
-/// How far a worker has come.
+/// The next step of an agent's background job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// At the moment that matters.
+    /// The job's initial delay is over, and its action takes effect.
     Do,
-    /// At a point, where something may strike.
+    /// The job reaches a failpoint, where a fault may be injected.
     At(Point),
-    /// Past it.
+    /// The job continues after a failpoint.
     Past(Point),
-    /// All that a checkpoint has is there; it is restored and runs.
+    /// The checkpoint is unpacked, so the container is restored and started.
     Revive,
-    /// Source: it is time to look what was written.
+    /// The source scans for dirty pages.
     Scan,
-    /// Source: CRIU is to begin once more.
+    /// The source retries the freeze.
     Freeze,
-    /// Source: the dump is made.
+    /// The source has finished the dump.
     Dumped,
-    /// The other side should have gone on from a round by now.
+    /// The deadline expires for the peer to continue after the given round.
     Late(u32),
-    /// It was told to give up.
+    /// The job was asked to cancel.
     Cancelled,
 }
 
-/// An action's name, for people.
+/// Returns an action's name for the trace.
 pub(super) fn name(action: &Action) -> &'static str {
     match action {
-        Action::Start(_) => "to start",
-        Action::Stop { .. } => "to stop",
-        Action::Remove => "to remove",
-        Action::Prepare(_) => "to prepare",
-        Action::Send(_) => "to send",
-        Action::Take(_) => "to take a checkpoint",
-        Action::Release => "to release",
-        Action::Lend => "to lend",
-        Action::Thaw => "to thaw",
-        Action::Pause => "to pause",
-        Action::Unpause => "to unpause",
-        Action::StopSidecar(_) | Action::StartSidecar(..) => "to restart a sidecar",
-        Action::Cancel => "to give up",
+        Action::Start(_) => "start",
+        Action::Stop { .. } => "stop",
+        Action::Remove => "remove",
+        Action::Prepare(_) => "prepare",
+        Action::Send(_) => "send",
+        Action::Take(_) => "checkpoint",
+        Action::Release => "release",
+        Action::Lend => "serve-pages",
+        Action::Thaw => "thaw",
+        Action::Pause => "pause",
+        Action::Unpause => "unpause",
+        Action::StopSidecar(_) | Action::StartSidecar(..) => "restart-sidecar",
+        Action::Cancel => "cancel",
     }
 }
 
@@ -94,11 +94,11 @@ impl Node {
             Action::Take(order) => Task::Take(order),
             Action::Release => Task::Release,
             Action::Thaw => Task::Thaw,
-            Action::Pause | Action::Unpause => unreachable!("the simulated user pauses no task"),
+            Action::Pause | Action::Unpause => unreachable!("the simulated user never pauses tasks"),
             Action::StopSidecar(_) | Action::StartSidecar(..) => {
                 unreachable!("simulated tasks have no sidecars")
             }
-            // Whoever asks for memory is answered from now on, as before.
+            // The simulated source always serves page requests, so there is nothing to start.
             Action::Lend => return,
             Action::Cancel => {
                 let job = self.agent.jobs.get(id).map_or(0, |job| job.number);
@@ -109,7 +109,7 @@ impl Node {
         self.employ(id, task, fabric);
     }
 
-    /// A number that no other worker of any agent has.
+    /// Returns a transfer stream ID that is unique across all agents and their restarts.
     fn next_stream(&self) -> u64 {
         (self.id * 1_000 + self.process) * 1_000_000 + self.agent.job
     }
@@ -126,7 +126,7 @@ impl Node {
         self.after(takes_ms, Timer::Work(id.clone(), number, Step::Do), fabric);
     }
 
-    /// A worker has come so far; one that was replaced is no more.
+    /// Runs a job's next step. Does nothing if the job has been replaced.
     pub(super) fn work(&mut self, id: &InstanceId, number: u64, step: Step, fabric: &mut Fabric) {
         let Some(job) = self.agent.jobs.get(id).filter(|job| job.number == number).cloned() else { return };
         let event = match step {
@@ -149,7 +149,7 @@ impl Node {
         }
     }
 
-    /// An end that came while a worker was busy is told again after it.
+    /// Reports a container exit again if it happened while a job was running.
     fn repeat_end(&mut self, id: &InstanceId, fabric: &mut Fabric) {
         let running = self.agent.observed.instances.get(id).is_some_and(|have| have.stage == Stage::Running);
         if running && self.state(id) == Some(State::Exited) {
@@ -160,25 +160,25 @@ impl Node {
     fn perform(&mut self, id: &InstanceId, job: Job, fabric: &mut Fabric) -> Option<Event> {
         let fails = fabric.dice.chance(40);
         match job.task {
-            Task::Start(_) if fails => Some(Event::StartFailed { message: "no luck".into() }),
+            Task::Start(_) if fails => Some(Event::StartFailed { message: "injected failure".into() }),
             Task::Start(task) if task.restore.is_some() => self.unpack(id, job.number, fabric),
             Task::Start(task) => Some(self.start_container(id, &task, fabric)),
             Task::Stop => {
                 self.set_state(id, State::Exited);
                 Some(exited(id, fabric.now_ms))
             }
-            Task::Remove if fails => Some(Event::RemoveFailed { message: "no luck".into() }),
+            Task::Remove if fails => Some(Event::RemoveFailed { message: "injected failure".into() }),
             Task::Remove => self.remove(id, job.number, fabric),
-            Task::Prepare if fails => Some(Event::Broken { message: "no luck".into() }),
+            Task::Prepare if fails => Some(Event::Broken { message: "injected failure".into() }),
             Task::Prepare => {
                 let waiting = Container { state: State::Waiting, ..Container::begun(0, None) };
                 self.kernel.containers.insert(id.clone(), waiting);
                 self.come_to(id, job.number, Point::TargetPrepared, 1, fabric);
                 None
             }
-            Task::Send(..) if fails => self.failed_to_send(id, Phase::Copying, "no luck"),
+            Task::Send(..) if fails => self.failed_to_send(id, Phase::Copying, "injected failure"),
             Task::Send(..) => {
-                // What an earlier move has left.
+                // Undo any throttling left by an earlier migration.
                 self.lift(id);
                 self.come_to(id, job.number, Point::SourcePreCopy, 1, fabric);
                 None
@@ -196,7 +196,7 @@ impl Node {
         }
     }
 
-    /// Removes an instance. What a move has left is a step of its own.
+    /// Removes an instance. Removing the leftovers of a migration passes through a failpoint first.
     fn remove(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<Event> {
         let point = match self.state(id) {
             Some(State::Frozen) if self.agent.held.remove(id) => Point::SourceCommitted,
@@ -212,7 +212,8 @@ impl Node {
         Event::Removed
     }
 
-    /// Until when a task may run: for ever without a lease; `None`: not at all.
+    /// Returns the task's lease expiry on the local clock: `Some(None)` if it needs no lease, and `None` if
+    /// the lease has expired.
     fn lease_end(&self, task: &TaskAssignment, now_ms: u64) -> Option<Option<u64>> {
         match (task.on_node_loss.is_leased(), self.remaining_ms(now_ms)) {
             (false, _) => Some(None),
@@ -221,7 +222,8 @@ impl Node {
         }
     }
 
-    /// What a checkpoint has is put beside a shim that waits: that takes long, and the agent may end meanwhile.
+    /// Unpacks a checkpoint while a shim waits to restore it. This is slow, so the agent may crash in the
+    /// meantime.
     fn unpack(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<Event> {
         let waiting = Container { state: State::Waiting, ..Container::begun(0, None) };
         self.kernel.containers.insert(id.clone(), waiting);
@@ -242,12 +244,12 @@ impl Node {
         let saved = match &task.restore {
             Some(name) => match self.file_of(name) {
                 Some(saved) => Some(saved.clone()),
-                None => return Event::StartFailed { message: "its checkpoint isn't here yet".into() },
+                None => return Event::StartFailed { message: "checkpoint is not on this node yet".into() },
             },
             None => None,
         };
         if !self.write_volume(task) {
-            return Event::StartFailed { message: "its volume isn't here any more".into() };
+            return Event::StartFailed { message: "volume is no longer on this node".into() };
         }
         fabric.started(Start {
             instance: id.clone(),
@@ -276,8 +278,8 @@ impl Node {
         self.kernel.containers.get(id).map(|container| container.state)
     }
 
-    /// A task that was committed to this node waits for its lease: it is all
-    /// there is of it. One that runs already needs no more.
+    /// Resumes a task that was committed to this node. Without a valid lease it waits rather than fails,
+    /// because this is the task's only copy. Safe to repeat if the task already runs.
     pub(super) fn release(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<Event> {
         let there = matches!(self.state(id), Some(State::Held | State::Running));
         let Some(task) = self.assigned(id).filter(|_| there) else {
@@ -303,20 +305,20 @@ impl Node {
         self.page.tasks.get(&id.task).filter(|task| task.epoch == id.epoch)
     }
 
-    /// It can't be set running: what is left is ended.
+    /// Kills an instance that can't be resumed, and returns its exit event.
     pub(super) fn lose(&mut self, id: &InstanceId, now_ms: u64) -> Event {
         self.set_state(id, State::Exited);
         exited(id, now_ms)
     }
 
-    /// The other side has not gone on from where it was.
+    /// Fails a transfer if the peer hasn't continued after `round` in time.
     fn late(&mut self, id: &InstanceId, task: &Task, round: u32) -> Option<Event> {
         match task {
             Task::Send(_, copy) if copy.waits_for(round) => {
-                self.failed_to_send(id, copy.phase, "the target didn't answer")
+                self.failed_to_send(id, copy.phase, "timed out waiting for the target")
             }
             Task::Receive(receiving) if receiving.round == round && receiving.arrived.is_none() => {
-                Some(Event::Broken { message: "the source fell silent".into() })
+                Some(Event::Broken { message: "timed out waiting for the source".into() })
             }
             Task::Send(..)
             | Task::Take(_)
@@ -331,7 +333,7 @@ impl Node {
     }
 
     fn give_up(&mut self, id: &InstanceId, mut job: Job) -> Option<Event> {
-        let message = || "no longer wanted".to_owned();
+        let message = || "canceled".to_owned();
         match &mut job.task {
             Task::Start(_) => Some(Event::StartFailed { message: message() }),
             Task::Take(_) => Some(Event::CaptureFailed { message: message(), frozen: false }),
@@ -341,7 +343,7 @@ impl Node {
                 self.agent.jobs.insert(id.clone(), job);
                 None
             }
-            Task::Send(_, copy) => self.failed_to_send(id, copy.phase, "no longer wanted"),
+            Task::Send(_, copy) => self.failed_to_send(id, copy.phase, "canceled"),
             Task::Stop | Task::Remove | Task::Release | Task::Thaw => None,
         }
     }

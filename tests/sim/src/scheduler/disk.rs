@@ -1,21 +1,21 @@
-//! A scheduler's disk: what was synced is there, whatever happens.
+//! A scheduler's simulated disk. Synced data survives any crash.
 
 use scheduler_core::replica::{Persist, Recovered};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The contents of a data directory.
+/// The contents of a scheduler's data directory.
 #[derive(Debug, Clone, Default)]
 pub struct Disk {
     snapshot: Option<Arc<Vec<u8>>>,
     entries: BTreeMap<u64, Vec<u8>>,
     hard_state: Option<Vec<u8>>,
-    /// Whether no process may use it.
+    /// Whether the data is quarantined, so that no process may start from it.
     pub(super) is_quarantined: bool,
 }
 
 impl Disk {
-    /// Writes and syncs: all of it or, after a crash, nothing.
+    /// Writes and syncs atomically: a crash leaves all of the write or none of it.
     pub(super) fn persist(&mut self, persist: &Persist) {
         if persist.snapshot.is_some() {
             self.snapshot.clone_from(&persist.snapshot);
@@ -35,7 +35,7 @@ impl Disk {
         }
     }
 
-    /// What a process finds.
+    /// Returns the Raft state that a starting process recovers from the disk.
     pub(super) fn recovered(&self) -> Recovered {
         Recovered {
             snapshot: self.snapshot.as_deref().cloned(),

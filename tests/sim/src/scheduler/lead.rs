@@ -1,4 +1,4 @@
-//! The leader's loop: it declares silent nodes lost, plans, and proposes.
+//! The simulated leader loop: declares silent nodes lost, plans, and proposes the resulting commands.
 
 use super::{Proposer, Reader, Scheduler};
 use crate::fabric::Fabric;
@@ -10,13 +10,13 @@ use scheduler_core::load::Metrics;
 use scheduler_core::plan::Config;
 use scheduler_core::{Command, Op, State, plan};
 
-/// What a scheduler knows while it leads.
+/// State that a scheduler keeps only while it is the leader.
 #[derive(Debug)]
 pub(super) struct Leading {
     pub(super) term: u64,
-    /// `None` until a majority has confirmed the election.
+    /// The node liveness tracker; `None` until a quorum has confirmed the election.
     pub(super) tracker: Option<Tracker>,
-    /// How many of the plan's steps wait for their answers.
+    /// Number of planner proposals that await their result.
     under_way: usize,
     metrics: Metrics,
     balancer: Option<Balancer>,
@@ -24,7 +24,8 @@ pub(super) struct Leading {
 }
 
 impl Leading {
-    /// A balancing round every two seconds. Each task uses 1.8 of its node's 4 CPUs, so two on a node are contention.
+    /// Runs a balancing round every two seconds. Each task uses 1.8 of its node's 4 CPUs, so two tasks on one
+    /// node count as contention.
     fn balance(&mut self, state: &State, planning: &mut Config, now_ms: u64) -> Vec<Op> {
         if now_ms < self.next_round_ms {
             return Vec::new();
@@ -47,7 +48,8 @@ impl Leading {
 }
 
 impl Scheduler {
-    /// Whether the election was confirmed; only then agents are let in.
+    /// Whether this scheduler is the leader and a quorum has confirmed it. Only then does it accept agent
+    /// sessions.
     pub(super) fn leads(&self) -> bool {
         let confirmed = self.leading.as_ref().filter(|leading| leading.tracker.is_some());
         let replica = self.replica.as_ref().filter(|replica| replica.leads());
@@ -101,13 +103,13 @@ impl Scheduler {
         }
     }
 
-    /// A majority has confirmed the election.
+    /// Starts acting as the leader, once a quorum has confirmed the election.
     pub(super) fn lead(&mut self, term: u64, fabric: &mut Fabric) {
         let local_ms = self.clock.local(fabric.now_ms);
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             fabric.note(|| format!("scheduler-{} leads in term {term}", self.id));
             leading.tracker = Some(Tracker::new(self.timing, local_ms));
-            // As `Contacts::begin_term`: a scheduler that began anew knows none.
+            // Mirrors `Contacts::begin_term`: a restarted scheduler has no cached checkpoint assignments.
             self.duties =
                 self.replica.as_ref().map(|replica| Duties::of(replica.state())).unwrap_or_default();
         }

@@ -1,4 +1,4 @@
-//! What an operator does to a scheduler's machine.
+//! Operator actions on a simulated scheduler: bootstrap, backup and disk replacement.
 
 use super::{Disk, Scheduler};
 use crate::check::Broken;
@@ -6,16 +6,14 @@ use crate::fabric::Fabric;
 use scheduler_core::replica::Founding;
 
 impl Scheduler {
-    /// The nonce of the running process, if its data directory is empty.
+    /// Returns the running process's bootstrap nonce, if its data directory is empty.
     pub fn bootstrap_nonce(&self) -> Option<u64> {
         let replica = self.replica.as_ref()?;
         replica.state().identity().cluster().is_none().then(|| replica.config().nonce)
     }
 
-    /// Makes this scheduler a founding member.
-    ///
-    /// # Errors
-    /// It refuses.
+    /// Bootstraps this scheduler as a founding member of a new cluster. Fails if the replica rejects the
+    /// request.
     pub fn found(&mut self, founding: &Founding, fabric: &mut Fabric) -> Result<(), Broken> {
         if let Some(Err(error)) = self.replica.as_mut().map(|replica| replica.found(founding)) {
             return Err(Broken::Stopped { id: self.id, why: error.to_string() });
@@ -23,14 +21,14 @@ impl Scheduler {
         self.pump(fabric)
     }
 
-    /// A copy of the data directory, with the write that is under way.
+    /// Returns a copy of the data directory, including any write in progress.
     pub fn copy_disk(&self) -> Disk {
         let mut copy = self.disk.clone();
         self.writing.iter().for_each(|effects| copy.persist(&effects.persist));
         copy
     }
 
-    /// Stops the process, replaces its data directory, and starts it after a while.
+    /// Stops the process, replaces its data directory, and restarts it after `away_ms`.
     pub fn replace_disk(&mut self, disk: Disk, away_ms: u64, fabric: &mut Fabric) {
         self.crash(Some(away_ms), fabric);
         self.disk = disk;

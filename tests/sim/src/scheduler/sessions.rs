@@ -1,4 +1,4 @@
-//! The agents' sessions, as the leader sees them.
+//! The simulated leader's side of the agent sessions.
 
 use super::{Proposer, Reader, Scheduler, ToNode};
 use crate::fabric::{Fabric, Host, Packet};
@@ -10,10 +10,11 @@ use scheduler_core::liveness::Beat;
 use scheduler_core::replica::{Done, Unanswered};
 use scheduler_core::{Command, Concerned, Op, Replica, Reply, assignment, news};
 
-/// In a cluster of so many nodes it is checked that nobody else has news.
+/// With at most this many sessions, each change also verifies that the assignments of supposedly unaffected
+/// nodes are unchanged.
 const LOOKED_AT: usize = 8;
 
-/// Who else has an image is told along with other news.
+/// Clears the lists of image holders. They are only sent along with other changes, so they may be stale.
 fn without_holders(mut assignment: Assignment) -> Assignment {
     let migrating = assignment.migrations.values_mut().map(|migration| &mut migration.task);
     let tasks = assignment.tasks.values_mut().chain(migrating);
@@ -22,13 +23,13 @@ fn without_holders(mut assignment: Assignment) -> Assignment {
     assignment
 }
 
-/// One session.
+/// The leader's state of one agent session.
 #[derive(Debug)]
 pub(super) struct Session {
     node: u64,
-    /// The number that the log gave it, once it is registered.
+    /// The session number assigned by the Raft log, once the node is registered.
     number: Option<u64>,
-    /// What the agent was told last.
+    /// The assignment last sent to the agent.
     sent: Assignment,
 }
 
@@ -74,7 +75,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether the log contains what a node has seen. If not, a leader puts the cluster on hold.
+    /// Whether the Raft log contains the position that a node has seen. If the log is behind, the leader puts
+    /// the cluster on hold.
     fn admits(&mut self, node: u64, seen: Option<LogPosition>, fabric: &mut Fabric) -> bool {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.leads()) else { return false };
         let (term, contains) = (replica.term(), replica.state().identity().check_contains(seen.as_ref()));
@@ -114,8 +116,8 @@ impl Scheduler {
         ids.into_iter().for_each(|id| self.close(id, fabric));
     }
 
-    /// The registration was applied: the session begins, the node's earlier
-    /// one ends, and the agent is told everything.
+    /// Handles an applied node registration: starts the session, closes the node's older sessions, and sends
+    /// the full assignment.
     pub(super) fn registered(&mut self, id: u64, result: Result<Done, Unanswered>, fabric: &mut Fabric) {
         let Ok(Done { result: Ok(Reply::Session { session: number }), .. }) = result else {
             return self.close(id, fabric);
@@ -139,8 +141,8 @@ impl Scheduler {
         }
     }
 
-    /// A heartbeat counts at once; it is acknowledged once a majority has
-    /// confirmed that this scheduler still led when it came.
+    /// Handles a heartbeat. It counts for liveness at once, but is acknowledged only after a quorum confirms
+    /// that this scheduler was still the leader when it arrived.
     fn heard(&mut self, (id, node): (u64, u64), sequence: u64, told: u64, fabric: &mut Fabric) {
         let local_ms = self.clock.local(fabric.now_ms);
         let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else { return };
@@ -170,7 +172,8 @@ impl Scheduler {
     ) {
         let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else { return };
         let op = report(name(node), number);
-        // What is not taken up would be missing: the next session repeats all.
+        // A report that can't be proposed would be lost. Close the session, so that the next one reports
+        // everything again.
         if !self.propose(op, Proposer::Report(id), fabric) {
             self.close(id, fabric);
         }
@@ -182,7 +185,7 @@ impl Scheduler {
         }
     }
 
-    /// Tells the agents of those whom changes concern what is different for them.
+    /// Sends assignment diffs to the agents of all affected nodes.
     pub(super) fn assign(&mut self, concerned: &Concerned, fabric: &mut Fabric) {
         let Some(state) = self.replica.as_ref().map(Replica::state) else { return };
         let mut nodes = concerned.nodes.clone();
@@ -191,7 +194,7 @@ impl Scheduler {
             nodes.extend(duties.changed_since(&self.duties).cloned());
             self.duties = duties;
         }
-        // Looking at everybody takes long in a large cluster.
+        // Checking every node is too slow in a large cluster.
         let looks_at_all = concerned.everyone || self.sessions.len() <= LOOKED_AT;
         let mut diffs = Vec::new();
         for (id, session) in self.sessions.iter_mut().filter(|(_, session)| session.number.is_some()) {
@@ -207,7 +210,7 @@ impl Scheduler {
                 self.overlooked = self
                     .overlooked
                     .take()
-                    .or_else(|| news.map(|diff| format!("nobody tells {name}: {diff:?}")));
+                    .or_else(|| news.map(|diff| format!("assignment change was not sent to {name}: {diff:?}")));
             } else if let Some(diff) = news(state, &session.sent, &next) {
                 session.sent = next;
                 diffs.push((*id, session.node, diff));

@@ -1,4 +1,5 @@
-//! One of the machines has a later kernel. A task migrates to it and back, and the dry run warns of the way back.
+//! Cross-kernel migration: a task migrates to a VM with a newer kernel and back. The dry run must warn about
+//! migrating to the older kernel.
 
 use crate::cluster::{Cluster, SOON};
 use crate::counter::Counter;
@@ -6,7 +7,7 @@ use crate::machine::Kernel;
 use crate::steps::{Lab, TASK, figures, only_runs_on, seen, service, was_copied_before_the_freeze};
 use anyhow::{Context, Result, ensure};
 
-/// The machine with the later kernel, and one that has Debian 12's own.
+/// The VM with the newer kernel. `OLDER` runs Debian 12's stock kernel.
 const LATER: &str = "machine-3";
 const OLDER: &str = "machine-1";
 
@@ -21,13 +22,13 @@ pub(crate) fn crosses_kernels(lab: &mut Lab) -> Result<String> {
     let task = cluster.await_running(TASK, None)?;
     let counter = Counter::start(cluster.guest(2)?, service(task.ip))?;
     let forth = cluster.migrate(TASK, LATER)?;
-    was_copied_before_the_freeze(&forth).context("to the later kernel")?;
+    was_copied_before_the_freeze(&forth).context("migration to the newer kernel")?;
     let back = back_down(cluster, &release)?;
     let tally = counter.stop()?;
     Ok(format!("to {release}: {}; back: {back}; {}", figures(&forth), seen(&tally)))
 }
 
-/// Boots it, unless it has been already; says which it is.
+/// Reboots machine 3 into the newer kernel if necessary, and returns the kernel release.
 fn has_later_kernel(lab: &mut Lab) -> Result<String> {
     if lab.cluster.machine(3)?.kernel() != Kernel::Backports {
         lab.cluster.guest(3)?.run("sync", SOON)?;
@@ -35,27 +36,28 @@ fn has_later_kernel(lab: &mut Lab) -> Result<String> {
         lab.cluster.machine(3)?.await_boot()?;
     }
     let release = lab.cluster.guest(3)?.run("uname -r", SOON)?.trim().to_owned();
-    ensure!(release == Kernel::Backports.version(&lab.images)?, "it runs {release}");
+    ensure!(release == Kernel::Backports.version(&lab.images)?, "machine runs unexpected kernel {release}");
     lab.cluster.await_nodes(3)?;
     Ok(release)
 }
 
-/// The dry run names both kernels. Then the task migrates, by what both can do.
+/// Checks that the dry run warns about the older kernel, then migrates the task using only features that both
+/// kernels have.
 fn back_down(cluster: &Cluster, release: &str) -> Result<String> {
     let older = cluster.guest(1)?.run("uname -r", SOON)?;
     let warning = format!("the target's kernel {} is older than the source's {release}", older.trim());
     let said = cluster.ctl(&format!("migrate {TASK} --to {OLDER} --dry-run"))?;
-    ensure!(flat(&said).contains(&warning), "the dry run doesn't say {warning:?}: {said}");
+    ensure!(flat(&said).contains(&warning), "dry run output lacks the warning {warning:?}: {said}");
     let before = cluster.await_running(TASK, Some(LATER))?;
     let migration = cluster.migrate(TASK, OLDER)?;
     let after = cluster.await_running(TASK, Some(OLDER))?;
-    ensure!(after.restarts == before.restarts, "it was restarted");
+    ensure!(after.restarts == before.restarts, "task was restarted by the migration");
     only_runs_on(cluster, &[OLDER])?;
-    was_copied_before_the_freeze(&migration).context("to the older kernel")?;
+    was_copied_before_the_freeze(&migration).context("migration to the older kernel")?;
     Ok(figures(&migration))
 }
 
-/// Without the line breaks of a table.
+/// Collapses whitespace, to undo line wrapping in table output.
 fn flat(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }

@@ -1,4 +1,4 @@
-//! Machines that lose their power during a migration, or all go down in good order: what runs afterwards, and where.
+//! Tests which tasks run where after a power failure during a migration, and after a clean reboot of all VMs.
 
 use crate::cluster::{Cluster, PATIENT, SOON, SWITCHES};
 use crate::counter::Counter;
@@ -9,12 +9,12 @@ use anyhow::{Context, Result, ensure};
 use dray_e2e::view::{Migration, Task};
 use dray_e2e::wait;
 
-/// The machine that loses its power. `Cluster::ctl` and the client are on machine 1.
+/// The VM that loses power. `Cluster::ctl` and the client run on machine 1.
 const VICTIM: &str = "machine-3";
-/// The second of two replicas.
+/// The second Redis replica.
 const SECOND: &str = "redis-1";
 
-/// A machine's agent stops at a known place until it is let go on or loses its power.
+/// A failpoint that pauses a VM's agent until it is released or the VM loses power.
 struct Hold {
     guest: Guest,
     file: String,
@@ -37,8 +37,8 @@ impl Hold {
     }
 }
 
-/// The target has everything and restores it when its power goes. The source must go on as if nothing had been, and the
-/// machine must come back; it gets the later kernel then.
+/// The target loses power after receiving everything, just before the restore. The task must continue
+/// unaffected on the source, and the target must rejoin the cluster. It reboots into the newer kernel.
 pub(crate) fn target_loses_it(lab: &mut Lab) -> Result<String> {
     let task = task_on(&lab.cluster, TASK, |node| node != VICTIM, "machine-2")?;
     let counter = Counter::start(lab.cluster.guest(1)?, service(task.ip))?;
@@ -48,19 +48,20 @@ pub(crate) fn target_loses_it(lab: &mut Lab) -> Result<String> {
     hold.await_reached()?;
     cut_power(lab)?;
     let over = await_phase(&lab.cluster, known, Migration::is_over)?;
-    // Whichever is noticed first: that time is up, or that the machine is silent.
+    // The reason depends on what is noticed first: the timeout, or the silent node.
     let why = [VICTIM, "not committed within"].iter().any(|why| over.failure.contains(why));
-    ensure!(over.phase == "aborted" && why, "{}: {}", over.phase, over.failure);
+    ensure!(over.phase == "aborted" && why, "expected an abort caused by the power failure, got {}: {}", over.phase, over.failure);
     let after = lab.cluster.await_running(TASK, Some(&task.node))?;
-    ensure!(after.restarts == task.restarts, "it was started anew");
+    ensure!(after.restarts == task.restarts, "task was restarted on the source");
     let tally = counter.stop()?;
     come_back(lab, Kernel::Backports, &[&after.node])?;
     Ok(format!("aborted ({}), {}", over.failure, seen(&tally)))
 }
 
-/// Two tasks are on their way from one machine to two others. One is committed: it must go on at its target, with its
-/// client's connection. The memory of the other is still being copied, and lost with the machine: it must be started anew
-/// elsewhere, once. When the machine is back, which had heard of neither, neither may run there.
+/// The source loses power while two tasks migrate to two other VMs. The committed migration must continue on
+/// its target and keep its client's connection. The other is still in pre-copy, so its task is lost and must
+/// restart elsewhere exactly once. When the source comes back, unaware of both outcomes, it must run neither
+/// task.
 pub(crate) fn source_loses_it(lab: &mut Lab) -> Result<String> {
     lab.cluster.ensure_on()?;
     let cluster = &lab.cluster;
@@ -83,23 +84,23 @@ pub(crate) fn source_loses_it(lab: &mut Lab) -> Result<String> {
 
     let cluster = &lab.cluster;
     let after = cluster.await_running(TASK, Some("machine-2"))?;
-    ensure!(after.restarts == committed.restarts, "what was committed was started anew");
-    ensure!(after.epoch > committed.epoch, "the right to run it did not change hands");
+    ensure!(after.restarts == committed.restarts, "task was restarted although its migration was committed");
+    ensure!(after.epoch > committed.epoch, "task's epoch did not increase with the commit");
     let given_up = await_phase(cluster, known, Migration::is_over)?;
-    // Whichever is noticed first: that the machine is silent, or that its stream is.
+    // The reason depends on what is noticed first: the silent node, or its broken memory stream.
     let why = [VICTIM, "stream ended too early"].iter().any(|why| given_up.failure.contains(why));
-    ensure!(given_up.phase == "aborted" && why, "what was copied: {} {}", given_up.phase, given_up.failure);
-    let anew = wait::until("the other to be started anew elsewhere", PATIENT, || {
+    ensure!(given_up.phase == "aborted" && why, "expected the migration in pre-copy to abort because of the power failure, got {} {}", given_up.phase, given_up.failure);
+    let anew = wait::until("the second task to restart on another node", PATIENT, || {
         let task = cluster.task(SECOND)?;
         Ok((task.phase == "running" && task.node != VICTIM).then_some(task))
     })?;
-    ensure!(anew.epoch > copied.epoch, "the right to run {SECOND} did not change hands");
+    ensure!(anew.epoch > copied.epoch, "epoch of {SECOND} did not increase when it was rescheduled");
     let tally = counter.stop()?;
     come_back(lab, Kernel::Stable, &[&after.node, &anew.node])?;
     let moved = await_phase(&lab.cluster, known + 1, Migration::is_over)?;
-    ensure!(moved.phase == "cleaned", "what was committed became {}: {}", moved.phase, moved.failure);
+    ensure!(moved.phase == "cleaned", "committed migration ended in phase {}: {}", moved.phase, moved.failure);
     Ok(format!(
-        "{TASK} goes on at {}, {}; {SECOND} began anew on {} ({})",
+        "{TASK} continued on {}, {}; {SECOND} restarted on {} ({})",
         after.node,
         seen(&tally),
         anew.node,
@@ -107,7 +108,7 @@ pub(crate) fn source_loses_it(lab: &mut Lab) -> Result<String> {
     ))
 }
 
-/// The task, moved to `other` if it isn't where it is wanted.
+/// Returns the task, after migrating it to `other` if its node doesn't satisfy `wanted`.
 fn task_on(cluster: &Cluster, name: &str, wanted: fn(&str) -> bool, other: &str) -> Result<Task> {
     let task = cluster.await_running(name, None)?;
     if wanted(&task.node) {
@@ -122,7 +123,7 @@ fn cut_power(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// Switches the machine on again; what runs then, and on which nodes, is what ran before.
+/// Powers the failed VM back on, and checks that Redis runs on exactly `nodes` both before and after.
 fn come_back(lab: &mut Lab, kernel: Kernel, nodes: &[&str]) -> Result<()> {
     only_runs_on(&lab.cluster, nodes).context("while the machine is off")?;
     lab.cluster.machine(number_of(VICTIM))?.switch_on(kernel)?;
@@ -131,14 +132,14 @@ fn come_back(lab: &mut Lab, kernel: Kernel, nodes: &[&str]) -> Result<()> {
     only_runs_on(&lab.cluster, nodes).context("after the machine came back")
 }
 
-/// The migration of this number, once it is as wanted.
+/// Waits until the migration at index `number` satisfies `wanted`, and returns it.
 fn await_phase(cluster: &Cluster, number: usize, wanted: fn(&Migration) -> bool) -> Result<Migration> {
-    wait::until("the migration to be over", PATIENT, || {
+    wait::until("the migration to finish", PATIENT, || {
         Ok(cluster.migrations()?.into_iter().nth(number).filter(wanted))
     })
 }
 
-/// All machines at once, in good order: nothing but what is on the disks is left of the cluster.
+/// Cleanly reboots all VMs at once, so that the cluster must recover from its disks alone.
 pub(crate) fn all_reboot(lab: &mut Lab) -> Result<String> {
     lab.cluster.ensure_on()?;
     let before = lab.cluster.tasks()?;
@@ -150,12 +151,12 @@ pub(crate) fn all_reboot(lab: &mut Lab) -> Result<String> {
         guest.run("systemd-run -q --on-active=1 systemctl reboot", SOON)?;
     }
     for (guest, earlier) in guests.iter().zip(&earlier) {
-        wait::until("a machine to come back", BOOT, || {
+        wait::until("a machine to reboot", BOOT, || {
             Ok(Some(guest.run(boot_id, SOON)?).filter(|now| now != earlier))
         })?;
     }
     lab.cluster.await_nodes(3)?;
-    // Until a node's agent has said what is left there, the cluster has its tasks as they were before.
+    // The cluster shows a node's pre-reboot task states until its agent reports.
     let tasks = wait::until("every task to run once", BOOT, || {
         let tasks = before.iter().map(|task| lab.cluster.await_running(&task.name, None));
         let tasks: Vec<Task> = tasks.collect::<Result<_>>()?;
@@ -163,9 +164,9 @@ pub(crate) fn all_reboot(lab: &mut Lab) -> Result<String> {
         Ok(Some(tasks))
     })?;
     for (before, after) in before.iter().zip(&tasks) {
-        ensure!(after.ip == before.ip, "{}'s address became {}", after.name, after.ip);
+        ensure!(after.ip == before.ip, "IP of {} changed to {} after the reboot", after.name, after.ip);
     }
     let counter = Counter::start(lab.cluster.guest(1)?, service(tasks[0].ip))?;
     let tally = counter.stop()?;
-    Ok(format!("{} tasks run again with their addresses, {} replies", tasks.len(), tally.requests))
+    Ok(format!("{} tasks are running again with the same IPs, {} replies", tasks.len(), tally.requests))
 }

@@ -1,5 +1,5 @@
-//! One machine after the other is upgraded to a simulated next release of Dray, as `docs/install.md` says, while
-//! a client talks to a task that moves between old and new agents.
+//! Rolling upgrade test: upgrades one VM at a time to a simulated next release, following `docs/install.md`,
+//! while a task with a connected client migrates between old and new agents.
 
 use crate::cluster::{Cluster, PATIENT};
 use crate::counter::Counter;
@@ -8,8 +8,8 @@ use crate::steps::{Lab, TASK, figures, seen, service};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
 
-/// Where the task goes after each machine's upgrade: to a new agent and back to an old one, to the next new one, and to the
-/// last.
+/// The task's migration targets after each VM's upgrade: to a new agent and back to an old one, then to the
+/// second upgraded VM, then to the last.
 const WAYS: [&[&str]; 3] = [&["machine-1", "machine-3"], &["machine-2"], &["machine-3"]];
 
 pub(crate) fn upgrades(lab: &mut Lab) -> Result<String> {
@@ -30,7 +30,7 @@ pub(crate) fn upgrades(lab: &mut Lab) -> Result<String> {
         cluster.await_nodes(3)?;
         for target in way {
             moves.extend(
-                go(cluster, target).with_context(|| format!("{machine} of 3 machines are upgraded"))?,
+                go(cluster, target).with_context(|| format!("migration failed with {machine} of 3 machines upgraded"))?,
             );
         }
     }
@@ -38,7 +38,7 @@ pub(crate) fn upgrades(lab: &mut Lab) -> Result<String> {
     Ok(format!("{}; {}", moves.join("; "), seen(&counter.stop()?)))
 }
 
-/// Moves the task, unless it is there.
+/// Migrates the task to `target` unless it is already there.
 fn go(cluster: &Cluster, target: &str) -> Result<Option<String>> {
     let before = cluster.await_running(TASK, None)?;
     if before.node == target {
@@ -46,13 +46,13 @@ fn go(cluster: &Cluster, target: &str) -> Result<Option<String>> {
     }
     let migration = cluster.migrate(TASK, target)?;
     let after = cluster.await_running(TASK, Some(target))?;
-    ensure!(after.restarts == before.restarts, "it was started anew");
+    ensure!(after.restarts == before.restarts, "task was restarted by the migration");
     Ok(Some(figures(&migration)))
 }
 
-/// The cluster goes by the next release's rules once all machines have it.
+/// Waits for the cluster version to increase, which happens once all VMs are upgraded.
 fn await_level(cluster: &Cluster) -> Result<()> {
-    wait::settled("the cluster's level to rise", PATIENT, || {
+    wait::settled("the cluster version to increase", PATIENT, || {
         let status = cluster.ctl("cluster status -o json")?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
         ensure!(status["level"] == 2, "{status}");

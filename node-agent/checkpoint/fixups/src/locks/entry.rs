@@ -1,51 +1,48 @@
-//! What the kernel says of one lock.
+//! File lock types, and parsing of the kernel's lock entries in `/proc`.
 
 use std::fmt;
 
 use rustix::fs::makedev;
 use serde::{Deserialize, Serialize};
 
-/// A file lock.
+/// A file lock or lease, with its byte range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Lock {
-    /// How it was taken.
     pub kind: Kind,
-    /// What its holder may do.
     pub access: Access,
-    /// The first byte that is locked.
+    /// Offset of the first locked byte.
     pub start: u64,
-    /// The last one; none: all that follow.
+    /// Offset of the last locked byte, or `None` if the lock extends to the end of the file.
     pub last: Option<u64>,
 }
 
-/// How a lock was taken, and thereby to whom it belongs.
+/// The API with which a file lock was acquired, which determines its owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// By `F_SETLK`: it belongs to a process.
+    /// Acquired with `F_SETLK` and owned by a process.
     Posix,
-    /// By `F_OFD_SETLK`: it belongs to an open file, which several processes may share.
+    /// Acquired with `F_OFD_SETLK` and owned by an open file description, which several processes may share.
     OpenFile,
-    /// By flock(2): it belongs to an open file, too, and is always of the whole.
+    /// Acquired with flock(2) and owned by an open file description. Always covers the whole file.
     Flock,
-    /// By `F_SETLEASE`: its holder is told when somebody else opens the file.
+    /// Acquired with `F_SETLEASE`. The holder is notified when another process opens the file.
     Lease,
 }
 
-/// What the holder of a lock may do.
+/// Whether a file lock is shared (read) or exclusive (write).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Access {
-    /// Read, as others may.
     Read,
-    /// Write, and nobody else may do anything.
     Write,
 }
 
-/// A line of `/proc/locks`, or of what `/proc/PID/fdinfo/FD` says of locks (proc_locks(5), proc_pid_fdinfo(5)).
+/// A lock line from `/proc/locks` or `/proc/PID/fdinfo/FD` (proc_locks(5), proc_pid_fdinfo(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// The process that took it; -1 for [`Kind::OpenFile`], 0 for one that this process can't see.
+    /// PID that acquired the lock: -1 for [`Kind::OpenFile`], or 0 if the process is not visible in this PID
+    /// namespace.
     pub holder: i32,
     /// The file's device and inode.
     pub file: (u64, u64),
@@ -53,8 +50,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Parses `1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF`. A lock that is waited for has an arrow, and isn't held. A lease that is
-    /// being taken away isn't either: its holder will give it up.
+    /// Parses a line such as `1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF`. Returns `None` for blocked lock
+    /// requests (marked `->`) and for leases that are being broken, since neither counts as held.
     pub fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [_number, kind, state, access, holder, file, start, last] = fields.as_slice() else {
@@ -76,13 +73,13 @@ impl Entry {
         Some(Self { holder: holder.parse().ok()?, file: device_and_inode(file)?, lock })
     }
 
-    /// The locks in the text that the kernel has for a descriptor.
+    /// Parses the locks in the contents of `/proc/PID/fdinfo/FD`.
     pub fn of_descriptor(info: &str) -> impl Iterator<Item = Self> {
         info.lines().filter_map(|line| Self::parse(line.strip_prefix("lock:")?))
     }
 }
 
-/// Parses `fe:00:26`: the device's two numbers in hexadecimal, and the inode.
+/// Parses `fe:00:26`: the device's major and minor numbers in hexadecimal, then the inode.
 fn device_and_inode(file: &str) -> Option<(u64, u64)> {
     let mut numbers = file.split(':');
     let mut hex = || u32::from_str_radix(numbers.next()?, 16).ok();
@@ -90,7 +87,7 @@ fn device_and_inode(file: &str) -> Option<(u64, u64)> {
     Some((device, numbers.next()?.parse().ok()?))
 }
 
-/// For example `a POSIX write lock of the bytes from 120 to 127`.
+/// Formats a lock as, for example, `a POSIX write lock of bytes 120 to 127`.
 impl fmt::Display for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let access = match self.access {
@@ -105,8 +102,8 @@ impl fmt::Display for Lock {
         }
         match (self.start, self.last) {
             (0, None) => Ok(()),
-            (start, None) => write!(f, " of the bytes from {start}"),
-            (start, Some(last)) => write!(f, " of the bytes from {start} to {last}"),
+            (start, None) => write!(f, " of bytes {start} to EOF"),
+            (start, Some(last)) => write!(f, " of bytes {start} to {last}"),
         }
     }
 }
@@ -128,12 +125,12 @@ mod tests {
         check(
             "2: POSIX  ADVISORY  READ 707 fe:00:26 120 127",
             707,
-            "a POSIX read lock of the bytes from 120 to 127",
+            "a POSIX read lock of bytes 120 to 127",
         );
         check(
             "3: OFDLCK ADVISORY  READ -1 fe:00:26 8 EOF",
             -1,
-            "an open file description read lock of the bytes from 8",
+            "an open file description read lock of bytes 8 to EOF",
         );
         check("4: FLOCK  ADVISORY  WRITE 707 fe:00:26 0 EOF", 707, "a write lock (flock)");
         check("5: LEASE  ACTIVE    READ 707 fe:00:26 0 EOF", 707, "a read lease");

@@ -1,9 +1,10 @@
-//! Taking a lock, as another process.
+//! Acquires a file lock in another process through syscall injection.
 
 use super::{Access, Kind, Lock};
 use checkpoint_process::inject::{InjectError, Visit};
 
-/// Has the process that is visited take a lock through its descriptor `fd`. Doesn't wait for others to give theirs up.
+/// Makes the tracee acquire `lock` through its descriptor `fd`. Fails instead of blocking if the lock is
+/// contended.
 pub(super) fn take(visit: &mut Visit, fd: i32, lock: Lock) -> Result<(), InjectError> {
     let fd = fd.cast_unsigned().into();
     let access = match lock.access {
@@ -22,11 +23,12 @@ pub(super) fn take(visit: &mut Visit, fd: i32, lock: Lock) -> Result<(), InjectE
     }
 }
 
-/// Locks the range that `lock` has.
+/// Makes the tracee acquire a byte-range lock with fcntl(2).
 fn take_range(visit: &mut Visit, fd: u64, command: i32, access: i32, lock: Lock) -> Result<(), InjectError> {
-    // A length of zero is up to the end, however far that moves.
+    // A length of zero locks up to the end of the file, even as it grows.
     let bytes = lock.last.map_or(0, |last| last + 1 - lock.start);
-    // struct flock: the access and SEEK_SET in the first word, the range, and no process.
+    // `struct flock`: `l_type` and `l_whence` (SEEK_SET) in the first word, then `l_start`, `l_len` and a
+    // zero `l_pid`.
     let words = [access.cast_unsigned().into(), lock.start, bytes, 0];
     visit.with_page(|visit, page| {
         visit.write(page, &words.map(u64::to_ne_bytes).concat())?;

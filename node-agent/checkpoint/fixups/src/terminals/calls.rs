@@ -1,4 +1,4 @@
-//! The calls that a restored process makes for its terminals.
+//! Syscalls injected into restored processes to set up their terminals.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,22 +14,22 @@ use super::facts::{End, Open};
 use checkpoint_process::inject::{InjectError, Visit};
 use checkpoint_process::sys::ptrace;
 
-/// The device that makes a new terminal each time it is opened.
+/// Path of the pseudoterminal multiplexer, which creates a new terminal on every open.
 pub(super) const MULTIPLEXER: &[u8] = b"/dev/pts/ptmx\0";
 
-/// What a process asks of a terminal (ioctl_tty(2)).
+/// A terminal ioctl to inject into a process (ioctl_tty(2)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {
-    /// The terminal becomes the controlling terminal of the process, which leads a session.
+    /// `TIOCSCTTY`: makes the terminal the controlling terminal of the process, which is a session leader.
     Take,
-    /// The terminal no longer controls the process.
+    /// `TIOCNOTTY`: detaches the process from its controlling terminal.
     GiveUp,
-    /// This group goes into the foreground. None stands for any group without processes.
+    /// `TIOCSPGRP`: sets the foreground process group. `None` means any empty group.
     Foreground(Option<i32>),
 }
 
-/// Has the process make the terminals from 0 to `last`, because the kernel always gives the lowest free number. Returns
-/// their masters. The process keeps none of them.
+/// Makes the tracee create all terminals from 0 to `last`, because the kernel always assigns the lowest free
+/// index. Returns their masters; the tracee keeps none open.
 pub(super) fn make_terminals(visit: &mut Visit, last: u32) -> Result<BTreeMap<u32, OwnedFd>, InjectError> {
     visit.with_page(|visit, path| {
         visit.write(path, MULTIPLEXER)?;
@@ -37,7 +37,8 @@ pub(super) fn make_terminals(visit: &mut Visit, last: u32) -> Result<BTreeMap<u3
     })
 }
 
-/// Opens the slave of a new terminal. The size is set now: once the terminal controls a session, a new size sends `SIGWINCH`.
+/// Opens the slave of a new terminal. Sets the window size now, because resizing a controlling terminal would
+/// send `SIGWINCH`.
 pub(super) fn open_slave(master: &OwnedFd, size: [u16; 4]) -> io::Result<OwnedFd> {
     let [ws_row, ws_col, ws_xpixel, ws_ypixel] = size;
     tcsetwinsize(master, Winsize { ws_row, ws_col, ws_xpixel, ws_ypixel })?;
@@ -45,7 +46,7 @@ pub(super) fn open_slave(master: &OwnedFd, size: [u16; 4]) -> io::Result<OwnedFd
     Ok(ioctl_tiocgptpeer(master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
 }
 
-/// Lends the process a slave for one request.
+/// Temporarily installs a terminal's slave descriptor in the tracee and injects one ioctl on it.
 pub(super) fn ask(visit: &mut Visit, slave: &OwnedFd, request: Request) -> Result<(), InjectError> {
     let fd = visit.hand_over(slave.as_fd())?;
     match request {
@@ -66,27 +67,28 @@ fn set_foreground(visit: &mut Visit, fd: i32, group: i32) -> Result<i32, InjectE
     })
 }
 
-/// Leaves a group without processes in the foreground. The kernel takes only a group that has a process, so the leader
-/// gets a child for a moment.
+/// Puts an empty process group in the foreground. The kernel accepts only a non-empty group, so the session
+/// leader forks a temporary child to populate it.
 fn end_job_in_foreground(visit: &mut Visit, fd: i32, group: Option<i32>) -> Result<i32, InjectError> {
     let child = fork_stopped(visit, group)?;
-    let pid = Pid::from_raw(visit.trace("await a child", ptrace::await_any())?.0);
+    let pid = Pid::from_raw(visit.trace("wait for a temporary child", ptrace::await_any())?.0);
     let done =
         call(visit, libc::SYS_setpgid, [word(child), 0, 0]).and_then(|_| set_foreground(visit, fd, child));
-    // A parent can reap its child only after the tracer has seen the end.
+    // The parent can reap its child only after the tracer has seen it exit.
     let ended = kill(pid, Signal::SIGKILL).and_then(|()| waitpid(pid, Some(WaitPidFlag::__WALL)));
-    visit.trace("end a child", ended.map_err(Into::into))?;
+    visit.trace("kill a temporary child", ended.map_err(Into::into))?;
     call(visit, libc::SYS_wait4, [word(child), 0, word(libc::__WALL)]).and(done)
 }
 
-/// Has the process fork a child that we trace. The child doesn't run, and its end sends no signal.
+/// Makes the tracee fork a child that we also trace. The child never runs and sends no signal when it exits.
 fn fork_stopped(visit: &mut Visit, number: Option<i32>) -> Result<i32, InjectError> {
     const ARGUMENTS_BYTES: u64 = 80;
     visit.with_page(|visit, page| {
         let flags = word(libc::CLONE_PTRACE | libc::CLONE_VM | libc::CLONE_FILES);
         let [list, length, number] =
             number.map_or([0; 3], |number| [page + ARGUMENTS_BYTES, 1, word(number)]);
-        // struct clone_args of clone3(2), which ends with the list of wanted process ids. That list follows.
+        // `struct clone_args` (clone3(2)) ends with `set_tid` and `set_tid_size`. The `set_tid` array follows
+        // the struct.
         visit.write(
             page,
             &[flags, 0, 0, 0, 0, 0, 0, 0, list, length, number].map(u64::to_ne_bytes).concat(),
@@ -99,16 +101,16 @@ fn make_terminal(visit: &mut Visit, path: u64, number: u32) -> Result<OwnedFd, I
     let fd = call(visit, libc::SYS_open, [path, word(libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK), 0])?;
     let master = visit.fetch(fd)?;
     visit.close(fd)?;
-    // The images say what is mounted at that path.
+    // Check the device, because the untrusted images determine what is mounted at that path.
     let is_wanted =
         Open::of(&master).is_some_and(|open| open.end == End::Master && open.number == Some(number));
-    let wrong = || io::Error::other(format!("/dev/pts/ptmx did not give terminal {number}"));
-    visit.trace("make a terminal", is_wanted.then_some(master).ok_or_else(wrong))
+    let wrong = || io::Error::other(format!("opening /dev/pts/ptmx did not create terminal {number}"));
+    visit.trace("create a terminal", is_wanted.then_some(master).ok_or_else(wrong))
 }
 
 fn call(visit: &mut Visit, number: i64, [first, second, third]: [u64; 3]) -> Result<i32, InjectError> {
     let result = visit.call(number, [first, second, third, 0, 0, 0])?;
-    visit.trace("read a result", i32::try_from(result).map_err(io::Error::other))
+    visit.trace("convert a syscall result", i32::try_from(result).map_err(io::Error::other))
 }
 
 fn word(value: i32) -> u64 {

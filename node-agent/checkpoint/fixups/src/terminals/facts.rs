@@ -1,4 +1,4 @@
-//! Reads which terminal controls a process, and which terminals it has open.
+//! Inspects a process's controlling terminal and the terminals it has open.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::{fs, io};
@@ -13,31 +13,31 @@ use rustix::termios::tcgetwinsize;
 use checkpoint_process::name::Name;
 use checkpoint_process::sys::terminal::slave_device;
 
-/// The major number of all slaves. The minor number is the terminal's number.
+/// Device major number of pseudoterminal slaves. The minor number is the index under `/dev/pts`.
 const SLAVE_MAJOR: u32 = 136;
 
-/// A process and its terminals.
+/// The terminal-related state of a process.
 #[derive(Debug, Clone)]
 pub struct Process {
-    /// The process id on this machine.
+    /// Host PID.
     pub(super) pid: i32,
     pub(super) name: Name,
     pub(super) is_leader: bool,
-    /// The process's group, as the container numbers it.
+    /// Process group ID in the container's PID namespace.
     pub(super) group: i32,
-    /// The number of the controlling terminal.
+    /// Index of the controlling terminal under `/dev/pts`.
     pub(super) terminal: Option<u32>,
     pub(super) is_in_foreground: bool,
     pub(super) open: Vec<Open>,
 }
 
-/// A descriptor of a terminal.
+/// An open descriptor of a pseudoterminal.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Open {
     pub(super) end: End,
-    /// The terminal's number. None for a `/dev/tty` whose terminal has been hung up.
+    /// Index under `/dev/pts`. `None` for a `/dev/tty` descriptor whose terminal has been hung up.
     pub(super) number: Option<u32>,
-    /// The size of the window. None if the terminal has been hung up.
+    /// Window size. `None` if the terminal has been hung up.
     pub(super) size: Option<[u16; 4]>,
 }
 
@@ -46,16 +46,16 @@ pub(super) struct Open {
 pub(super) enum End {
     Master,
     Slave,
-    /// `/dev/tty`, which is the controlling terminal of the process that opens it.
+    /// `/dev/tty`, an alias for the controlling terminal of the process that opens it.
     Alias,
 }
 
 impl Process {
-    /// Reads a process, and those of its descriptors that are listed.
+    /// Reads the terminal state of process `pid` and of the listed descriptors.
     pub fn read(pid: i32, descriptors: &[i32]) -> io::Result<Self> {
         let stat =
             Stat::from_read(fs::read(format!("/proc/{pid}/stat"))?.as_slice()).map_err(io::Error::other)?;
-        // The process's name may hold any bytes.
+        // The process name may contain arbitrary bytes.
         let status = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status"))?).into_owned();
         let inside = |field| {
             let numbers = status.lines().find_map(|line| line.strip_prefix(field));
@@ -76,7 +76,8 @@ impl Process {
 }
 
 impl Open {
-    /// Describes a descriptor, if it is one of a pseudoterminal. No other device is asked anything.
+    /// Inspects a descriptor, or returns `None` if it is not a pseudoterminal. Never issues ioctls on other
+    /// devices.
     pub(super) fn of(fd: &OwnedFd) -> Option<Self> {
         let stat = fstat(fd).ok().filter(|stat| FileType::from_raw_mode(stat.st_mode).is_char_device())?;
         let end = match (major(stat.st_rdev), minor(stat.st_rdev)) {
@@ -91,12 +92,12 @@ impl Open {
     }
 }
 
-/// Whether a descriptor with this link in `/proc` may be a terminal.
+/// Returns whether a descriptor with this `/proc/PID/fd` link target may be a terminal.
 pub fn is_terminal(link: &str) -> bool {
     link == "/dev/tty" || link.starts_with("/dev/pts/")
 }
 
-/// The descriptors of a process that may be terminals.
+/// Lists the descriptors of a process that may be terminals.
 pub(super) fn descriptors(pid: i32) -> io::Result<Vec<i32>> {
     let all = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
     let terminals =

@@ -1,15 +1,16 @@
-//! Traces the processes that CRIU restores, until each terminal has its leader and is in CRIU's hands.
+//! Traces the processes that CRIU is restoring until each terminal is attached to its session leader and
+//! handed to CRIU.
 //!
-//! The processes still run CRIU's code then. Three of its system calls matter:
+//! At that stage, the processes are still running CRIU's code. Three kinds of syscalls are intercepted:
 //!
-//! | call | what CRIU does | what we do |
+//! | syscall | what CRIU does | what the tracer does |
 //! | --- | --- | --- |
-//! | `clone3`, `getpgrp` | forks a child; has forked all children | before that, the init makes the terminals, and a leader takes its own |
-//! | `openat` of `ptmx` | makes terminals until one has the wanted number | offer our masters instead, lowest number first |
-//! | `ioctl(TIOCSPTLCK)` | keeps the terminal that it has made last | close our copy of that master |
+//! | `clone3`, `getpgrp` | forks a child; has forked all children | first makes init create the terminals, or a leader acquire its own |
+//! | `openat` of `ptmx` | creates terminals until one has the wanted index | returns our masters instead, lowest index first |
+//! | `ioctl(TIOCSPTLCK)` | keeps the terminal that it created last | closes our copy of that master |
 //!
-//! A process stops at its calls only while one of these is still to come. When the tracing thread ends, the kernel lets go
-//! of all processes.
+//! A process stops at syscalls only while one of those is still expected from it. When the tracer thread
+//! exits, the kernel detaches from all processes.
 
 use super::calls::{self, MULTIPLEXER, Request};
 use super::{Terminal, TerminalError};
@@ -29,44 +30,44 @@ use checkpoint_memory::dirty::process::number_inside;
 use checkpoint_process::inject::{InjectError, Visit};
 use checkpoint_process::sys::ptrace::{self, Registers, Resume, Stop};
 
-/// The highest number of a terminal that CRIU dumps.
+/// The highest terminal index that CRIU can dump.
 const LAST_NUMBER: u32 = 1000;
 
-/// The length of the instruction `syscall`.
+/// Length of the x86-64 `syscall` instruction.
 const SYSCALL_BYTES: u64 = 2;
 
-/// Masters or slaves, by the numbers of their terminals.
+/// Master or slave descriptors, keyed by terminal index.
 type Ends = BTreeMap<u32, OwnedFd>;
 
-/// The thread that traces the restored processes.
+/// Handle to the thread that traces restored processes to set up their terminals.
 pub(super) struct Following {
     slaves: mpsc::Receiver<Result<Ends, TerminalError>>,
     thread: JoinHandle<()>,
 }
 
-/// What the tracing thread knows. Processes have the container's numbers.
+/// State of the terminal tracer thread. PIDs are in the container's PID namespace.
 #[derive(Default)]
 struct Tracer {
-    /// The terminals that the init has yet to make.
+    /// Terminals that init has yet to create.
     unmade: Vec<Terminal>,
-    /// The leaders that have yet to take their terminals, and the numbers of these.
+    /// Terminal index by PID, for session leaders that have yet to acquire their controlling terminal.
     leaders: BTreeMap<i32, u32>,
-    /// The terminals that CRIU has yet to take, with their masters.
+    /// Terminals not yet handed to CRIU, with their masters.
     masters: BTreeMap<u32, (Terminal, OwnedFd)>,
-    /// The terminal that each process was offered last.
+    /// Index of the terminal most recently offered to each process.
     offered: BTreeMap<i32, u32>,
     slaves: Ends,
 }
 
-/// A process that is about to make a system call.
+/// A traced process that is stopped at syscall entry.
 struct Call {
-    /// The process id on this machine.
+    /// Host PID.
     pid: i32,
     registers: Registers,
 }
 
 impl Following {
-    /// Begins to trace an init that waits in `post-setup-namespaces`.
+    /// Starts tracing a restored init while CRIU waits in `post-setup-namespaces`.
     pub(super) fn begin(init: i32, terminals: Vec<Terminal>) -> Result<Self, TerminalError> {
         let is_in_order = terminals.is_sorted_by(|one, next| one.number < next.number);
         if !is_in_order || terminals.iter().any(|terminal| terminal.number > LAST_NUMBER) {
@@ -74,7 +75,7 @@ impl Following {
         }
         let ((tell_seized, seized), (tell_slaves, slaves)) = (mpsc::channel(), mpsc::channel());
         let trace = move || {
-            // If nobody listens, the restore has failed for another reason.
+            // If the receiver is gone, the restore has already failed for another reason.
             let _unheard = tell_seized.send(ptrace::seize(init).and_then(|()| ptrace::interrupt(init)));
             let _unheard = tell_slaves.send(Tracer { unmade: terminals, ..Tracer::default() }.run());
         };
@@ -83,10 +84,11 @@ impl Following {
         Ok(Self { slaves, thread })
     }
 
-    /// Returns the slaves of the controlling terminals. Call this in `post-restore`.
+    /// Joins the tracer thread and returns the slaves of the controlling terminals. Call this in
+    /// `post-restore`.
     pub(super) fn end(self) -> Result<Ends, TerminalError> {
-        // The thread answers before it lets go of the last process. If it hasn't answered, it waits for a call that never
-        // comes, and ends when the processes are killed.
+        // The thread sends its result before detaching from the last process. If there is no result yet, it
+        // is waiting for a syscall that will never come, and exits when the processes are killed.
         let slaves = self.slaves.try_recv().map_err(|_| Misfit)?;
         self.thread.join().map_err(|_| Follow(io::Error::other("the tracing thread panicked")))?;
         slaves
@@ -98,7 +100,7 @@ impl Tracer {
         let mut numbers = BTreeMap::new();
         loop {
             let (pid, stop) = ptrace::await_any().map_err(Follow)?;
-            // The first stop of each process is of this kind.
+            // Each process first stops with a trap.
             if stop == Stop::Trap {
                 numbers.insert(pid, number_inside(pid).map_err(Follow)?);
             }
@@ -117,7 +119,8 @@ impl Tracer {
         }
     }
 
-    /// Whether a call of this process may still matter. Until the terminals are made, only the init is traced.
+    /// Returns whether a syscall of this process may still need intercepting. Until the terminals are
+    /// created, only init is traced.
     fn awaits(&self, process: i32) -> bool {
         let opens = self.masters.values().any(|(terminal, _)| terminal.openers.contains(&process));
         opens || !self.unmade.is_empty() || self.leaders.contains_key(&process)
@@ -126,7 +129,7 @@ impl Tracer {
     fn on_call(&mut self, process: i32, call: &Call) -> Result<(), TerminalError> {
         match call.registers.orig_rax.cast_signed() {
             libc::SYS_clone3 | libc::SYS_getpgrp if !self.unmade.is_empty() => self.make(call),
-            // CRIU forks the children that belong to an earlier session before it begins the new one.
+            // CRIU forks the children that belong to the inherited session before it creates the new session.
             libc::SYS_clone3 | libc::SYS_getpgrp if call.is_of_leader() => self.give(process, call),
             libc::SYS_openat if call.opens_multiplexer() => self.offer(process, call),
             libc::SYS_ioctl if call.registers.rsi == libc::TIOCSPTLCK => {
@@ -171,7 +174,7 @@ impl Tracer {
 }
 
 impl Call {
-    /// The call that a stopped process enters. None if it leaves one.
+    /// Returns the syscall that a stopped process is entering, or `None` at a syscall exit.
     fn entered(pid: i32) -> io::Result<Option<Self>> {
         let registers = ptrace::registers(pid)?;
         Ok((registers.rax.cast_signed() == -i64::from(libc::ENOSYS)).then_some(Self { pid, registers }))
@@ -182,7 +185,8 @@ impl Call {
         getsid(Some(pid)) == Ok(pid)
     }
 
-    /// CRIU opens all terminals with `O_NOCTTY`, and by paths without the first slash.
+    /// Returns whether this syscall opens `ptmx`. CRIU opens all terminals with `O_NOCTTY`, using paths
+    /// without the leading slash.
     fn opens_multiplexer(&self) -> bool {
         let mut path = [0; MULTIPLEXER.len() - 1];
         let mut read =
@@ -194,31 +198,32 @@ impl Call {
         OFlags::from_bits_retain(u32::try_from(self.registers.rdx).unwrap_or(0))
     }
 
-    /// Has the process run an errand, and then enter this call again.
+    /// Runs `errand` to inject syscalls, then makes the process re-enter the intercepted syscall.
     fn put_off<T>(
         &self,
         errand: impl FnOnce(&mut Visit) -> Result<T, InjectError>,
     ) -> Result<T, TerminalError> {
         let done = self.skip(errand);
         let Registers { rip, orig_rax, .. } = self.registers;
-        // Also after a failed errand: CRIU then reaches `post-restore`, where the failure is told.
+        // Re-enter even if injection failed, so that CRIU reaches `post-restore`, where the failure is
+        // reported.
         self.go_on(Registers { rip: rip - SYSCALL_BYTES, rax: orig_rax, ..self.registers })?;
         done
     }
 
-    /// Has the process run an errand instead of this call.
+    /// Skips the intercepted syscall and runs `errand` to inject syscalls instead.
     fn skip<T>(&self, errand: impl FnOnce(&mut Visit) -> Result<T, InjectError>) -> Result<T, TerminalError> {
         self.go_on(self.registers)?;
         ptrace::resume(self.pid, Resume::ToCall, 0)
             .and_then(|()| ptrace::await_stop(self.pid))
             .map_err(Follow)?;
         let done = Visit::between_calls(self.pid, errand)?;
-        // Each visit sets options of its own. The first visit comes before the first fork.
+        // Each injection session overwrites the ptrace options. The first session precedes the first fork.
         ptrace::follow_forks(self.pid).map_err(Follow)?;
         Ok(done)
     }
 
-    /// Sets the registers with which the process goes on, and tells the kernel that the process is in no call.
+    /// Sets the registers with which the process resumes, and marks it as not being in a syscall.
     fn go_on(&self, registers: Registers) -> Result<(), TerminalError> {
         ptrace::set_registers(self.pid, &Registers { orig_rax: u64::MAX, ..registers }).map_err(Follow)
     }

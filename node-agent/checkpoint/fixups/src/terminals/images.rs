@@ -1,14 +1,17 @@
-//! Adds to CRIU's images what they lack about terminals.
+//! Adds missing terminal information to CRIU's images.
 //!
-//! **Descriptors of `/dev/tty`.** Shells, pagers and `sudo` keep one. CRIU refuses to dump nearly all of them, because it
-//! couldn't open them again in a process that has lost its terminal. So we tell the dump that `/dev/tty` is an external
-//! terminal. CRIU then saves all of such a descriptor but its path, and we add the path. The restore hears of nothing external.
+//! **`/dev/tty` descriptors.** Shells, pagers and `sudo` keep one open. CRIU refuses to dump nearly all of
+//! them, because it could not reopen them in a process that has lost its terminal. So the dump declares
+//! `/dev/tty` an external terminal. CRIU then saves everything about such a descriptor except its path, which
+//! this module adds. The restore declares no external terminal.
 //!
-//! **The session of the container's own terminal.** CRIU asks the first process that has the terminal open. If that process
-//! has passed the terminal on to another session, as `dumb-init` does, CRIU notes no session, and its restore fails.
+//! **The session of the container's own terminal.** CRIU takes the session from the first process that has
+//! the terminal open. If that process has passed the terminal to another session, as `dumb-init` does, CRIU
+//! records no session and the restore fails.
 //!
-//! **A foreground job that has ended.** A shell has one after each command, until it takes the terminal back. CRIU can't put
-//! a group without processes into the foreground. So the images name the leader's group instead, and we correct that later.
+//! **An exited foreground job.** A shell has one after each command, until it reclaims the terminal. CRIU
+//! cannot put an empty process group in the foreground, so the images name the session leader's group
+//! instead, and the restore corrects that later.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,14 +23,14 @@ use rustix::fs::makedev;
 use super::{Terminal, TerminalError};
 use checkpoint_criu::image::MAGIC_BYTES;
 
-/// The image with all open files.
+/// The CRIU image that lists all open files.
 const FILES: &str = "files.img";
-/// The image with the settings of terminals. CRIU writes it only if a terminal is open.
+/// The CRIU image with terminal settings. CRIU writes it only if a terminal is open.
 const SETTINGS: &str = "tty-info.img";
-/// CRIU's number for a file that is opened by its path, in [`File::kind`].
+/// CRIU's [`File::kind`] code for a file that is opened by path.
 const NAMED: u32 = 1;
 
-/// CRIU's `file_entry`, for two kinds of files.
+/// CRIU's `file_entry`, limited to regular files and terminals.
 #[derive(Clone, PartialEq, Message)]
 struct File {
     #[prost(uint32, required, tag = "1")]
@@ -66,15 +69,15 @@ struct TerminalFile {
     flags: u32,
     #[prost(bytes, required, tag = "4")]
     owner: Vec<u8>,
-    /// The id of the [`NamedFile`] with the path.
+    /// ID of the [`NamedFile`] that holds the terminal's path.
     #[prost(uint32, optional, tag = "6")]
     named: Option<u32>,
 }
 
-/// A part of CRIU's `tty_info_entry`.
+/// A subset of CRIU's `tty_info_entry`.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Settings {
-    /// Twice the terminal's number, and one more for the master.
+    /// Twice the terminal index, plus one for the master.
     #[prost(uint32, tag = "1")]
     id: u32,
     #[prost(int32, tag = "6")]
@@ -83,7 +86,7 @@ struct Settings {
     foreground: i32,
 }
 
-/// The option of a dump that makes the container's `/dev/tty` an external terminal.
+/// Returns the `--external` dump argument that declares the container's `/dev/tty` an external terminal.
 pub fn external(init: i32) -> Option<String> {
     let devices = fs::symlink_metadata(format!("/proc/{init}/root/dev")).ok()?;
     Some(format!("tty[{:x}:{:x}]", makedev(5, 0), devices.dev()))
@@ -94,7 +97,8 @@ pub(super) fn have_terminals(images: &Path) -> bool {
     images.join(SETTINGS).exists()
 }
 
-/// Adds the paths and the sessions. The terminals get those foreground groups that only the images know.
+/// Adds `/dev/tty` paths and terminal sessions to the images. Also fills in any foreground groups of
+/// `terminals` that only the images record.
 pub(super) fn complete(images: &Path, terminals: &mut [Terminal]) -> Result<(), TerminalError> {
     change(&images.join(FILES), add_paths)?;
     change(&images.join(SETTINGS), |entries| {
@@ -127,14 +131,14 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
         let wanted = Settings { session: session.leader, foreground, ..found };
         if found.id / 2 == terminal.number && found != wanted {
             session.foreground = session.foreground.or((found.foreground != 0).then_some(found.foreground));
-            // If a message has a field twice, the later one counts.
+            // In protobuf, the last occurrence of a field wins.
             entry.extend(wanted.encode_to_vec());
         }
     }
     Ok(())
 }
 
-/// Changes the entries of an image. In the file, each entry follows its length.
+/// Applies `edit` to the length-prefixed entries of an image and rewrites the file.
 fn change(path: &Path, edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>) -> Result<(), TerminalError> {
     let rewrite = || {
         let mut image = fs::read(path)?;

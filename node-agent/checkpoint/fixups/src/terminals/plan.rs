@@ -1,4 +1,5 @@
-//! Decides what is noted of the terminals, what can't be carried, and what is corrected after a restore. Pure.
+//! Decides which terminal state to record, which uses of terminals block a migration, and what to correct
+//! after a restore. Pure.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,53 +11,54 @@ use super::facts::{End, Open, Process};
 use super::{Session, Terminal};
 use checkpoint_process::name::Name;
 
-/// How many external terminals CRIU dumps. Each open `/dev/tty` is one, see [`super::images`].
+/// Maximum number of external terminals that CRIU can dump. Each open `/dev/tty` counts as one (see
+/// [`super::images`]).
 const MOST_ALIASES: usize = 64;
 
-/// A use of a terminal that can't be restored.
+/// A use of a terminal that cannot be restored and therefore blocks a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum Obstacle {
-    /// No process has the controlling terminal open. CRIU finds terminals only by their descriptors.
+    /// No process has the controlling terminal open. CRIU finds terminals only through open descriptors.
     NotOpen,
-    /// The terminal controls no session, and its master is outside. CRIU doesn't restore such a terminal.
+    /// The terminal controls no session and its master is outside the container, which CRIU cannot restore.
     NoSession,
-    /// `/dev/tty` is open, but opening it again would give another terminal, or none.
+    /// `/dev/tty` is open, but reopening it would yield a different terminal or none.
     Former,
-    /// `/dev/tty` is open more often than CRIU allows.
+    /// More `/dev/tty` descriptors are open than CRIU allows.
     TooMany,
 }
 
-/// What a process does, without its name.
+/// Formats the blocker as a phrase that follows the name of the process.
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotOpen => f.write_str("has a controlling terminal that no process has open"),
-            Self::NoSession => f.write_str("has the container's terminal open, which controls no session"),
-            Self::Former => f.write_str("has /dev/tty open, but that terminal no longer controls it"),
-            Self::TooMany => write!(f, "has one of more than {MOST_ALIASES} descriptors of /dev/tty"),
+            Self::NoSession => f.write_str("has the container's terminal open, but no session uses it as its controlling terminal"),
+            Self::Former => f.write_str("has /dev/tty open on a terminal that is no longer its controlling terminal"),
+            Self::TooMany => write!(f, "exceeds the container's limit of {MOST_ALIASES} open /dev/tty descriptors"),
         }
     }
 }
 
 impl Obstacle {
-    /// What the user can do about it.
+    /// Returns a hint for the user on how to remove the blocker.
     pub fn advice(self) -> &'static str {
         match self {
             Self::NotOpen | Self::NoSession => "run the container without `tty: true`",
-            Self::Former => "end that process, or let it close /dev/tty",
-            Self::TooMany => "end some shells",
+            Self::Former => "stop that process or make it close /dev/tty",
+            Self::TooMany => "close some shells in the container",
         }
     }
 }
 
-/// The terminals that the processes have open.
+/// Returns the terminals that the processes have open.
 pub(super) fn terminals(processes: &[Process]) -> Vec<Terminal> {
     let numbers: BTreeSet<u32> = descriptors(processes).filter_map(|(_, open)| open.number).collect();
     numbers.into_iter().map(|number| terminal(number, processes)).collect()
 }
 
-/// The uses of terminals that prevent a move.
+/// Returns the uses of terminals that block a migration.
 pub fn blockers(processes: &[Process]) -> Vec<(Name, Obstacle)> {
     let aliases = || descriptors(processes).filter(|(_, open)| open.end == End::Alias);
     let former = aliases().find(|(of, open)| open.number.is_none() || open.number != of.terminal);
@@ -79,8 +81,8 @@ pub fn blockers(processes: &[Process]) -> Vec<(Name, Obstacle)> {
         .collect()
 }
 
-/// What restored processes must ask of a terminal, so that its session is as `wanted`. They are named by their ids on this
-/// machine. None if a process lacks the terminal, because no request gives it one.
+/// Returns the ioctls, by host PID, that bring the restored session of a terminal to the `wanted` state.
+/// Returns `None` if a process lacks the controlling terminal, which no ioctl can fix.
 pub(super) fn corrections(
     number: u32,
     wanted: &Session,
@@ -98,7 +100,7 @@ fn terminal(number: u32, processes: &[Process]) -> Terminal {
     let size = descriptors(processes).find_map(|(_, open)| open.size.filter(|_| open.number == Some(number)));
     let session = session(number, processes);
     let opener = opener(number, processes).map(|process| process.name.pid);
-    // CRIU may count the leader among those that have the terminal open.
+    // CRIU may count the session leader among the processes that have the terminal open.
     let leader = session.as_ref().map(|session| session.leader).filter(|leader| Some(*leader) < opener);
     Terminal {
         number,
@@ -117,12 +119,12 @@ fn session(number: u32, processes: &[Process]) -> Option<Session> {
     })
 }
 
-/// The process in which CRIU makes a terminal: the holder of the master, or else of the slave.
+/// Returns the process in which CRIU recreates a terminal: the holder of the master, or else of the slave.
 fn opener(number: u32, processes: &[Process]) -> Option<&Process> {
     holder(number, End::Master, processes).or_else(|| holder(number, End::Slave, processes))
 }
 
-/// Of the processes that have this end of a terminal open, the one with the lowest number.
+/// Returns the process with the lowest PID that has a terminal open through the given device.
 fn holder(number: u32, end: End, processes: &[Process]) -> Option<&Process> {
     let holders = descriptors(processes).filter(|(_, open)| open.end == end && open.number == Some(number));
     holders.map(|(process, _)| process).min_by_key(|process| process.name.pid)

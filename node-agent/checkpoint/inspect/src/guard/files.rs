@@ -1,6 +1,6 @@
-//! Checks what the processes have open or mapped. CRIU opens it for them before they have their seccomp filter, and while they
-//! still have all capabilities in their namespace. The numbers of the fields are those of CRIU's `fdinfo.proto`, and of the files
-//! that it imports.
+//! Validates the open and mapped files in the CRIU images. CRIU opens them before the processes have their
+//! seccomp filter and while they still have all capabilities in their user namespace. Field numbers come from
+//! CRIU's `fdinfo.proto` and its imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -25,8 +25,8 @@ const KIND_INET: u32 = 4;
 const KIND_UNIX: u32 = 5;
 const KIND_INOTIFY: u32 = 8;
 const KIND_PACKET: u32 = 10;
-/// Pipe, FIFO, eventfd, epoll, signalfd, terminal, netlink socket, namespace, timerfd, memfd and pidfd. Left out are
-/// fanotify, tun, BPF maps and the files of plugins.
+/// Other allowed file types: pipe, FIFO, eventfd, epoll, signalfd, terminal, netlink socket, namespace,
+/// timerfd, memfd and pidfd. Excludes fanotify, tun, BPF maps and plugin files.
 const OTHER_KINDS: [u32; 11] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 18, 20];
 
 const NAMED_ID: u32 = 1;
@@ -43,19 +43,19 @@ const HANDLE_PATH: u32 = 4;
 const DELETED_FILE: u32 = 1;
 const DELETED_STAND_IN: u32 = 2;
 const DELETED_KIND: u32 = 3;
-/// The stand-in is another name of the deleted file.
+/// Remap type of a deleted file that is restored from another hard link to it.
 const LINKED: u32 = 0;
-/// The stand-in is made from an image.
+/// Remap type of a deleted file that is recreated from a ghost file image.
 const GHOST: u32 = 1;
 const GHOST_MODE: u32 = 3;
-/// How much of such an image is read. The file's content follows its description.
+/// Number of bytes read from a ghost file image: enough for its metadata, which precedes the file contents.
 const GHOST_DESCRIPTION_BYTES: u64 = 8 << 10;
 
 /// A file that CRIU opens by its path.
 struct Named {
     path: PathBuf,
     end: End,
-    /// The number of the mount that the images name, if they name one.
+    /// The file's mount ID, if the images specify one.
     mount: Option<u32>,
 }
 
@@ -68,13 +68,13 @@ pub(super) fn check(images: &Images<'_>, grant: &Grant, tree: &Tree) -> Result<(
             KIND_NAMED => note(&mut named, &file.message(FILE_NAMED)?)?,
             KIND_INET if !is_raw(&file.message(FILE_INET)?)? => {}
             KIND_INET | KIND_PACKET => {
-                require!(may_be_raw, "a process has a raw socket, but the container lacks NET_RAW")
+                require!(may_be_raw, "a process has a raw socket, but the container lacks the NET_RAW capability")
             }
             KIND_UNIX => sockets.extend(bound_path(&file.message(FILE_UNIX)?)?),
             KIND_INOTIFY => check_watches(&file.message(FILE_INOTIFY)?, tree)?,
             kind => require!(
                 OTHER_KINDS.contains(&kind),
-                "a process has a kind of file ({kind}) that no container can open"
+                "a process has an open file of CRIU type {kind}, which is not allowed in containers"
             ),
         }
     }
@@ -94,20 +94,20 @@ pub(super) fn check(images: &Images<'_>, grant: &Grant, tree: &Tree) -> Result<(
 
 fn note(named: &mut BTreeMap<u32, Named>, file: &Message<'_>) -> Result<(), GuardError> {
     let path = file.path(NAMED_PATH)?.to_owned();
-    // CRIU compares each path, without its first character, with the names of the descriptors that it has inherited.
+    // CRIU matches each path, minus its first character, against the keys of its inherited descriptors.
     let is_key = path.as_os_str().as_encoded_bytes().get(1..) == Some(SHARED_PIDS_KEY.as_bytes());
-    require!(!is_key && file.number(NAMED_INHERITED)? == 0, "{path:?} stands for a descriptor of this node");
-    // `O_NOFOLLOW` among the file's flags doesn't count: CRIU opens a mapped file with other flags.
+    require!(!is_key && file.number(NAMED_INHERITED)? == 0, "{path:?} refers to a file descriptor inherited from the node");
+    // Ignore `O_NOFOLLOW` in the file's flags: CRIU opens mapped files with different flags.
     let end = End::Followed;
     // The lowest bit of a `sint32` is its sign.
     let mount = Some(file.number(NAMED_MOUNT)?).filter(|number| file.has(NAMED_MOUNT) && number % 2 == 0);
     let before =
         named.insert(file.number(NAMED_ID)?, Named { path, end, mount: mount.map(|number| number / 2) });
-    require!(before.is_none(), "two files have the same number");
+    require!(before.is_none(), "duplicate file ID in files.img");
     Ok(())
 }
 
-/// Nothing for a Unix socket without a name, or with an abstract one.
+/// Returns the path to which a Unix socket is bound, or `None` for an unnamed or abstract socket.
 fn bound_path(socket: &Message<'_>) -> Result<Option<PathBuf>, Malformed> {
     let name = socket.bytes(UNIX_NAME)?.split(|byte| *byte == 0).next().filter(|name| !name.is_empty());
     let dir = if socket.has(UNIX_DIRECTORY) { socket.path(UNIX_DIRECTORY)? } else { Path::new("") };
@@ -118,21 +118,24 @@ fn is_raw(socket: &Message<'_>) -> Result<bool, Malformed> {
     Ok(![libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&socket.number(INET_TYPE)?.cast_signed()))
 }
 
-/// Without a path CRIU opens a watched file by its handle, as root. A handle reaches every file of a disk.
+/// Requires a valid path for every inotify watch. Without one, CRIU opens the file by handle as root, which
+/// can reach any file on the disk.
 fn check_watches(inotify: &Message<'_>, tree: &Tree) -> Result<(), GuardError> {
     for watch in inotify.messages(INOTIFY_WATCHES) {
         let watch = watch?;
         let handle = watch.message(WATCH_HANDLE)?;
-        require!(handle.has(HANDLE_PATH), "a process watches a file that has no path in the container");
-        // CRIU writes this path with or without a slash at its beginning. It opens a watched link itself.
+        require!(handle.has(HANDLE_PATH), "an inotify watch refers to a file that has no path in the container");
+        // CRIU writes this path with or without a leading slash. For a watched symlink, it opens the symlink
+        // itself.
         let path: PathBuf = Path::new("/").join(handle.path(HANDLE_PATH)?).components().collect();
         tree.check(&path, End::NotFollowed)?;
     }
     Ok(())
 }
 
-/// CRIU gives a deleted file its name back for a moment, as a hard link to a stand-in. At the end it removes the stand-in, as root,
-/// from the mount that the deleted file names. No stand-in may be a symbolic link: other paths could lead through it.
+/// Validates a deleted open file. CRIU temporarily restores the file's name as a hard link to a remap file,
+/// and finally removes the remap file, as root, from the deleted file's mount. A remap file must not be a
+/// symlink, because other paths could resolve through it.
 fn check_deleted(
     images: &Images<'_>,
     entry: &Message<'_>,
@@ -148,17 +151,18 @@ fn check_deleted(
         _of_an_ended_process => return Ok(()),
     };
     let is_there = *mount == Some(found.id) && tree.check(path, End::NotFollowed)?.id == found.id;
-    require!(is_there, "the deleted file {path:?} is on another mount than its path");
-    // If something else has the name by now, CRIU takes another name.
+    require!(is_there, "the mount ID of deleted file {path:?} does not match its path");
+    // If the name has been reused since, CRIU picks a different one.
     named.entry(id).and_modify(|file| file.end = End::NotFollowed);
     Ok(())
 }
 
-/// Returns how CRIU treats the end of the deleted file's path. It makes a directory under that very name.
+/// Validates a ghost file and returns whether CRIU follows a symlink at the end of its path. CRIU creates a
+/// ghost directory at exactly that path.
 fn check_ghost(images: &Images<'_>, number: u32, path: &Path) -> Result<End, GuardError> {
     let image = images.read_beginning(&format!("ghost-file-{number:x}"), GHOST_DESCRIPTION_BYTES)?;
     let kind = image.first()?.number(GHOST_MODE)? & libc::S_IFMT;
     let is_harmless = ![libc::S_IFLNK, libc::S_IFCHR, libc::S_IFBLK].contains(&kind);
-    require!(is_harmless, "the deleted file {path:?} is a symbolic link or a device");
+    require!(is_harmless, "deleted file {path:?} must not be a symlink or a device");
     Ok(if kind == libc::S_IFDIR { End::Followed } else { End::NotFollowed })
 }

@@ -1,4 +1,4 @@
-//! The directory of the images: which files may be in it, and how they are read and replaced.
+//! The CRIU image directory: the allowlist of its files, and reading and rewriting images.
 
 use checkpoint_criu::wire::{self, IMAGE_BYTES_MAX, Malformed, Message};
 use std::collections::BTreeSet;
@@ -9,19 +9,19 @@ use std::path::Path;
 
 use super::{GuardError, Tightened, require};
 
-/// The kinds of images that a dump of one of our containers has. Left out are those for which CRIU would start programs or change
-/// the kernel (links, routes, packet filters, archives of a tmpfs, binfmt_misc, AppArmor, BPF maps), and CRIU's earlier formats,
-/// in which credentials and files would get past the guard.
+/// Allowlist of the image types that a container dump produces. Excludes types that make CRIU run binaries or
+/// reconfigure the kernel (links, routes, firewall rules, tmpfs archives, binfmt_misc, AppArmor, BPF maps),
+/// and legacy formats in which credentials and files would bypass validation.
 const KINDS: &str = "
     inventory pstree core ids mm pagemap pagemap-shmem pages fs seccomp cgroup
     userns pidns timens utsns mountpoints ipcns-var ipcns-shm ipcns-msg ipcns-sem
     files fdinfo filelocks remap-fpath ghost-file memfd pipes-data fifo-data sk-queues tcp-stream tty-info tty-data
 ";
 
-/// Dray's own files. CRIU ignores them.
+/// Files that Dray adds to the image directory. CRIU ignores them.
 const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
 
-/// A directory that has only known kinds of images.
+/// A CRIU image directory that contains only allowed image types.
 pub(super) struct Images<'a> {
     dir: &'a Path,
     /// The names of the images, without `.img`.
@@ -29,7 +29,7 @@ pub(super) struct Images<'a> {
     tightened: BTreeSet<Tightened>,
 }
 
-/// The content of one image.
+/// The contents of one CRIU image file.
 pub(super) struct Image {
     name: String,
     bytes: Vec<u8>,
@@ -44,7 +44,7 @@ impl<'a> Images<'a> {
             let name = entry.file_name().to_string_lossy().into_owned();
             require!(entry.file_type().map_err(failed(dir))?.is_file(), "{name:?} is not a regular file");
             let image = name.strip_suffix(".img").filter(|image| kinds.contains(kind(image)));
-            require!(image.is_some() || OWN_FILES.contains(&&*name), "{name:?} is an unknown kind of image");
+            require!(image.is_some() || OWN_FILES.contains(&&*name), "unsupported CRIU image type {name:?}");
             names.extend(image.map(str::to_owned));
         }
         Ok(Self { dir, names, tightened: BTreeSet::new() })
@@ -54,18 +54,18 @@ impl<'a> Images<'a> {
         self.names.contains(name)
     }
 
-    /// Reads an image that must be there.
+    /// Reads a required image.
     pub(super) fn read(&self, name: &str) -> Result<Image, GuardError> {
         let image = self.read_beginning(name, IMAGE_BYTES_MAX)?;
         require!((image.bytes.len() as u64) < IMAGE_BYTES_MAX, "{name}.img is too large");
         Ok(image)
     }
 
-    /// Reads the first bytes of an image that must be there.
+    /// Reads at most `most_bytes` from the start of a required image.
     pub(super) fn read_beginning(&self, name: &str, most_bytes: u64) -> Result<Image, GuardError> {
         require!(self.has(name), "{name}.img is missing");
         let path = self.dir.join(format!("{name}.img"));
-        // Most images fit, and then take one call.
+        // Large enough to read most images with one syscall.
         let mut bytes = Vec::with_capacity(16 << 10);
         File::open(&path)
             .and_then(|file| file.take(most_bytes).read_to_end(&mut bytes))
@@ -73,13 +73,13 @@ impl<'a> Images<'a> {
         Ok(Image { name: name.to_owned(), bytes })
     }
 
-    /// Reads a part of an image that must be there.
+    /// Fills `into` from a required image, starting at `offset`.
     pub(super) fn read_at(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), GuardError> {
         let path = self.dir.join(format!("{name}.img"));
         File::open(&path).and_then(|file| file.read_exact_at(into, offset)).map_err(failed(&path))
     }
 
-    /// Replaces the entries of an image, and notes why.
+    /// Rewrites an image with new entries and records the restrictions that this adds.
     pub(super) fn tighten(
         &mut self,
         image: &Image,
@@ -91,8 +91,9 @@ impl<'a> Images<'a> {
         fs::write(&path, [image.split().0, &wire::body(entries)].concat()).map_err(failed(&path))
     }
 
-    /// Empties the image of the cgroups, and returns what was tightened. The shim makes the cgroups, and tells CRIU to ignore
-    /// them. But CRIU would still write the properties in that image, as root, to files that the image names.
+    /// Strips the cgroup image and returns the restrictions that validation added. The shim creates the
+    /// cgroups and has CRIU ignore them, but CRIU would still write the image's cgroup properties, as root,
+    /// to files that the image names.
     pub(super) fn finish(mut self) -> Result<BTreeSet<Tightened>, GuardError> {
         if self.has("cgroup") {
             let image = self.read("cgroup")?;
@@ -107,18 +108,18 @@ impl Image {
         wire::entries(self.split().1)
     }
 
-    /// The first entry. Of most images CRIU reads no other.
+    /// Returns the image's first entry. For most images, it is the only one that CRIU reads.
     pub(super) fn first(&self) -> Result<Message<'_>, Malformed> {
         self.entries().next().ok_or(Malformed::Damaged)?
     }
 
-    /// The magic numbers, which CRIU checks, and the rest.
+    /// Splits the image into its magic numbers, which CRIU checks, and its body.
     fn split(&self) -> (&[u8], &[u8]) {
         self.bytes.split_at_checked(if self.name == "inventory" { 4 } else { 8 }).unwrap_or_default()
     }
 }
 
-/// Keeps nothing of CRIU's `cgroup.proto` but the numbers of the sets of cgroups. Threads refer to these numbers.
+/// Strips a `cgroup.proto` entry down to the cgroup set IDs, which threads refer to.
 fn only_set_numbers(cgroups: &Message<'_>) -> Result<Message<'static>, Malformed> {
     const SETS: u32 = 1;
     const SET_NUMBER: u32 = 1;
@@ -132,7 +133,7 @@ fn only_set_numbers(cgroups: &Message<'_>) -> Result<Message<'static>, Malformed
     Ok(emptied)
 }
 
-/// The name of an image without its number.
+/// Returns an image's type: its name without the numeric suffix.
 fn kind(name: &str) -> &str {
     let numbered =
         name.rsplit_once('-').filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));

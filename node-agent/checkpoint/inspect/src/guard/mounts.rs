@@ -1,5 +1,5 @@
-//! Checks that the container gets only this node's mounts for it, each in its place and with its restrictions. The numbers of the
-//! fields are those of CRIU's `mnt.proto`.
+//! Validates that the CRIU images contain only the mounts that this node gives the container, at the right
+//! mount points and with the required flags. Field numbers come from CRIU's `mnt.proto`.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -23,19 +23,21 @@ const ROOT: u32 = 6;
 const POINT: u32 = 7;
 const SUPERBLOCK_FLAGS: u32 = 17;
 const KEY: u32 = 18;
-/// Fields that must be zero: propagation, plugins, an earlier form of the key, and a source that was deleted.
+/// Mount fields that must be zero: propagation, plugins, the legacy external key, and the deleted-source
+/// flag.
 const UNUSED: [u32; 6] = [10, 11, 12, 13, 15, 16];
 
-/// CRIU's numbers for the file systems that it may mount anew.
+/// CRIU's type codes for the kernel filesystems of which it may mount a fresh instance.
 const KERNEL_KINDS: [(&str, u32); 4] = [("proc", 1), ("sysfs", 2), ("devpts", 6), ("mqueue", 14)];
-/// CRIU's number for tmpfs.
+/// CRIU's type code for tmpfs.
 const TMPFS: u32 = 5;
-/// CRIU's numbers for binfmt_misc and autofs, for which it does more than to mount them.
+/// CRIU's type codes for binfmt_misc and autofs, whose restore does more than mount them.
 const ACTIVE_KINDS: [u32; 2] = [4, 18];
 
 /// Read-only, nosuid, nodev and noexec. These bits are the same in `MS_*`, `ST_*` and `MOUNT_ATTR_*`.
 const RESTRICTIONS: u64 = 0xf;
-/// CRIU passes flags on to mount(2), where others than these would make a bind or a move of the call.
+/// Allowed mount flags. CRIU passes the flags to mount(2), where others could turn the call into a bind or
+/// move mount.
 const PLAIN_FLAGS: u64 = RESTRICTIONS
     | libc::MS_NOATIME
     | libc::MS_NODIRATIME
@@ -47,10 +49,10 @@ const PLAIN_FLAGS: u64 = RESTRICTIONS
     | libc::MS_MANDLOCK
     | libc::MS_NOSYMFOLLOW;
 
-/// The mounts by their mount points. A mount comes before those below it.
+/// Mount entries keyed by mount point. Parents sort before their submounts.
 type Table<'a> = BTreeMap<PathBuf, Message<'a>>;
 
-/// Returns the file systems as the container will see them.
+/// Validates the mounts, adds missing masked and read-only paths, and returns the container's mount tree.
 pub(super) fn admit(
     images: &mut Images<'_>,
     spec: &RestoreSpec,
@@ -65,8 +67,8 @@ pub(super) fn admit(
         let is_known = source(spec, &point).is_some()
             || grant.kernel_mounts.contains_key(&point)
             || grant.read_only_paths.contains(&point);
-        require!(is_known, "this node gives the container no mount at {point:?}");
-        require!(table.insert(point.clone(), entry).is_none(), "there are two mounts at {point:?}");
+        require!(is_known, "the mount at {point:?} is not configured for the container on this node");
+        require!(table.insert(point.clone(), entry).is_none(), "duplicate mount at {point:?}");
     }
     let covered = add_covers(&mut table, spec, grant)?;
     let mut tree = Tree::default();
@@ -80,7 +82,7 @@ pub(super) fn admit(
     Ok(tree)
 }
 
-/// Adds the mounts that hide a path or make it read-only, where they are missing.
+/// Adds the missing mounts for masked and read-only paths.
 fn add_covers(
     table: &mut Table<'_>,
     spec: &RestoreSpec,
@@ -112,7 +114,7 @@ fn add_covers(
     Ok(added)
 }
 
-/// A number that no mount has in this field, nor as its parent.
+/// Returns a number that no mount uses in `field` or as its parent ID.
 fn unused_number(table: &Table<'_>, field: u32) -> Option<u32> {
     (1..u32::MAX).find(|number| {
         table.values().all(|entry| ![entry.number(field), entry.number(PARENT)].contains(&Ok(*number)))
@@ -131,7 +133,7 @@ fn check_mount(
         && entry.has(SUPERBLOCK_FLAGS)
         && UNUSED.iter().all(|field| entry.number(*field) == Ok(0))
         && !ACTIVE_KINDS.contains(&entry.number(KIND)?);
-    require!(is_plain, "the mount at {point:?} has options that no container's mount has");
+    require!(is_plain, "the mount at {point:?} has options that are not allowed in containers");
     let (is_ours, content, restrictions) = match (source(spec, point), grant.kernel_mounts.get(point)) {
         (Some(source), _) if point == "/" => {
             let (root, restrictions) = open_source(source)?;
@@ -145,15 +147,16 @@ fn check_mount(
         (None, Some(wanted)) => (is_new(table, point, wanted)?, Content::Kernel, wanted.attributes),
         (None, None) => (is_bound_to_itself(table, point)?, Content::Kernel, libc::MS_RDONLY),
     };
-    require!(is_ours, "the mount at {point:?} isn't the one that this node has for that place");
+    require!(is_ours, "the mount at {point:?} does not match the one configured on this node");
     require!(
         restrictions & RESTRICTIONS & !flags == 0,
-        "the mount at {point:?} lacks ro, nosuid, nodev or noexec"
+        "the mount at {point:?} lacks a required flag (ro, nosuid, nodev or noexec)"
     );
     Ok(content)
 }
 
-/// Whether CRIU will mount the wanted file system anew. If a mount elsewhere has the same device, CRIU binds that one instead.
+/// Returns whether CRIU will mount a fresh instance of the `wanted` filesystem. If a mount elsewhere has the
+/// same device, CRIU bind-mounts that instead.
 fn is_new(table: &Table<'_>, point: &Path, wanted: &KernelMount) -> Result<bool, Malformed> {
     let entry = &table[point];
     let device = entry.number(DEVICE)?;
@@ -164,7 +167,7 @@ fn is_new(table: &Table<'_>, point: &Path, wanted: &KernelMount) -> Result<bool,
         && same_device.all(|(at, other)| at.starts_with(point) && !other.has(KEY)))
 }
 
-/// Whether the mount shows what its parent has in that place.
+/// Returns whether the mount at `point` is a bind mount of that same path in its parent mount.
 fn is_bound_to_itself(table: &Table<'_>, point: &Path) -> Result<bool, Malformed> {
     let (entry, (parent, within)) = (&table[point], parent(table, point)?);
     let kind = parent.number(KIND)?;
@@ -175,7 +178,7 @@ fn is_bound_to_itself(table: &Table<'_>, point: &Path) -> Result<bool, Malformed
         && entry.path(ROOT)? == within)
 }
 
-/// The nearest mount above a path, and the path within its file system.
+/// Returns the nearest ancestor mount of `point`, and the path of `point` within that mount's filesystem.
 fn parent<'t, 'a>(table: &'t Table<'a>, point: &Path) -> Result<(&'t Message<'a>, PathBuf), Malformed> {
     let found =
         point.ancestors().skip(1).find_map(|above| table.get(above).zip(point.strip_prefix(above).ok()));
@@ -183,7 +186,7 @@ fn parent<'t, 'a>(table: &'t Table<'a>, point: &Path) -> Result<(&'t Message<'a>
     Ok((parent, parent.path(ROOT)?.join(rest)))
 }
 
-/// Where this node has the mount for a place in the container.
+/// Returns the host source path for a mount point in the container.
 fn source<'s>(spec: &'s RestoreSpec, point: &Path) -> Option<&'s Path> {
     if point == "/" {
         return Some(&spec.root);
@@ -192,7 +195,7 @@ fn source<'s>(spec: &'s RestoreSpec, point: &Path) -> Option<&'s Path> {
     spec.mounts.iter().find(|mount| is_there(&mount.path)).map(|mount| mount.source.as_path())
 }
 
-/// Opens a mount of this node, and returns its restrictions, too.
+/// Opens a mount source on the host and returns it with its ro, nosuid, nodev and noexec flags.
 fn open_source(source: &Path) -> Result<(OwnedFd, u64), GuardError> {
     let root = open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(failed(source))?;
     let flags = fstatvfs(&root).map_err(failed(source))?.f_flag.bits();

@@ -1,8 +1,9 @@
-//! Checks that all processes get the container's namespaces, and this node's ids for it.
+//! Validates that all processes are restored into the container's namespaces, with the UID and GID maps that
+//! this node assigns.
 //!
-//! The images give each namespace a number. The inventory has those of the CRIU that dumped. Where the first process has the same
-//! number, it stays in the namespace of the CRIU that restores, which is the node's. The numbers of the fields are those of CRIU's
-//! `inventory.proto`, `core.proto` and `userns.proto`.
+//! The images give each namespace an ID, and the inventory holds the IDs of the dumping CRIU's own
+//! namespaces. If init has the same ID as CRIU for a namespace, it stays in the restoring CRIU's namespace,
+//! which is the host's. Field numbers come from CRIU's `inventory.proto`, `core.proto` and `userns.proto`.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,8 @@ const INVENTORY_NAMES_BY_ID: u32 = 4;
 const INVENTORY_NETWORK_LOCK: u32 = 11;
 const INVENTORY_PLUGINS: u32 = 12;
 
-/// What the inventory must say. With other values CRIU would read other bytes or images than the guard, or start iptables.
+/// Required inventory field values. Other values would make CRIU read different bytes or images than were
+/// validated, or run iptables.
 const INVENTORY: [(u32, u32); 3] =
     [(INVENTORY_VERSION, 2), (INVENTORY_NAMES_BY_ID, 1), (INVENTORY_NETWORK_LOCK, 2)];
 
@@ -26,7 +28,8 @@ const PID: u32 = 5;
 const NETWORK: u32 = 6;
 const MOUNT: u32 = 9;
 const USER: u32 = 10;
-/// The cgroup namespace isn't among them: the container inherits the one that the shim has made for CRIU.
+/// Field numbers and names of the validated namespaces. The cgroup namespace is omitted: the container
+/// inherits the one that the shim created for CRIU.
 const NAMESPACES: [(u32, &str); 7] = [
     (PID, "pid"),
     (NETWORK, "network"),
@@ -37,10 +40,10 @@ const NAMESPACES: [(u32, &str); 7] = [
     (12, "time"),
 ];
 
-/// The maps of users and of groups.
+/// Field numbers of the UID map and the GID map.
 const ID_MAPS: [u32; 2] = [1, 2];
 
-/// Returns the number of the mount namespace.
+/// Validates the namespaces of all processes and returns the ID of the mount namespace.
 pub(super) fn admit(
     images: &mut Images<'_>,
     shares: Option<Shares>,
@@ -52,12 +55,13 @@ pub(super) fn admit(
     let (inventory, own) = (inventory.first()?, own.first()?);
     check_inventory(&inventory)?;
     check_new(&own, &inventory.message(INVENTORY_IDS)?, shares)?;
-    // CRIU makes a pid namespace only for process 1, and enters another one if there is an image for it.
+    // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns` image for
+    // it.
     let shares_pids = shares == Some(Shares::Processes);
     let enters = images.has(&format!("pidns-{}", own.number(PID)?));
     require!(
         enters == shares_pids && (first.pid != 1) == shares_pids,
-        "the container has the wrong pid namespace"
+        "the PID namespace in the images does not match the container's shareProcessNamespace setting"
     );
     others.iter().try_for_each(|process| check_same(images, process, &own))?;
     admit_ids(images, own.number(USER)?, ids)?;
@@ -66,10 +70,10 @@ pub(super) fn admit(
 
 fn check_inventory(inventory: &Message<'_>) -> Result<(), GuardError> {
     for (field, value) in INVENTORY {
-        require!(inventory.number(field)? == value, "the images were made with other options than Dray's");
+        require!(inventory.number(field)? == value, "the images were dumped with CRIU options that Dray does not use");
     }
     let has_plugins = inventory.has(INVENTORY_PLUGINS) && !inventory.bytes(INVENTORY_PLUGINS)?.is_empty();
-    require!(!has_plugins, "the images need a plugin of CRIU");
+    require!(!has_plugins, "the images require a CRIU plugin, which is unsupported");
     Ok(())
 }
 
@@ -77,8 +81,9 @@ fn check_new(own: &Message<'_>, of_criu: &Message<'_>, shares: Option<Shares>) -
     for (field, name) in NAMESPACES {
         let is_new = own.has(field) && own.number(field)? != of_criu.number(field)?;
         if field == NETWORK && shares.is_some() {
-            // The shim brings the process into that network when CRIU makes the user namespace (`criu::join`).
-            require!(own.has(field) && !is_new, "the container isn't in the network of its task");
+            // The shim joins the process to the task's network namespace when CRIU creates the user namespace
+            // (`criu::join`).
+            require!(own.has(field) && !is_new, "the container is not in its task's network namespace");
         } else {
             require!(is_new, "the container has no {name} namespace of its own");
         }
@@ -99,7 +104,7 @@ fn check_same(
     let ids = image.first()?;
     for (field, name) in NAMESPACES {
         let is_same = ids.has(field) && ids.number(field)? == own.number(field)?;
-        require!(is_same, "process {pid} isn't in the container's {name} namespace");
+        require!(is_same, "process {pid} is not in the container's {name} namespace");
     }
     Ok(())
 }
@@ -109,7 +114,7 @@ fn admit_ids(images: &mut Images<'_>, namespace: u32, granted: &[[u32; 3]]) -> R
     let maps = image.first()?;
     let found = [extents(&maps, ID_MAPS[0])?, extents(&maps, ID_MAPS[1])?];
     let is_granted = found.iter().all(|map| map.iter().eq(BTreeSet::from_iter(granted)));
-    require!(is_granted, "the container has other user or group ids than this node gives to it");
+    require!(is_granted, "the container's UID or GID map differs from the one assigned by this node");
     Ok(())
 }
 

@@ -1,8 +1,9 @@
-//! Checks that a path in the images leads to a file of the container.
+//! Validates that a path in the CRIU images resolves to a file inside the container.
 //!
-//! CRIU opens, makes and removes files by their paths, and follows symbolic links. An absolute link then starts at CRIU's own root,
-//! and the links in `/proc` lead to CRIU's descriptors and to other processes. The paths of a real dump come from the kernel, which
-//! names a file without any link. Only the path of a deleted file can lead through a link, which the task has made later.
+//! CRIU opens, creates and removes files by path and follows symlinks. An absolute symlink resolves against
+//! CRIU's own root, and the magic links in `/proc` lead to CRIU's descriptors and to other processes. Paths
+//! in a genuine dump come from the kernel and contain no symlinks. Only the path of a deleted file can pass
+//! through a symlink, one that the task created later.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
@@ -15,31 +16,32 @@ use rustix::io::Errno;
 use super::images::failed;
 use super::{GuardError, require};
 
-/// CRIU gives this ending for a moment to whatever is in the way of a deleted Unix socket. That may be a link.
+/// Suffix with which CRIU temporarily renames a file that occupies the path of a deleted Unix socket. That
+/// file may be a symlink.
 const PARKED: &[u8] = b".criu-sk-ghost";
 
-/// How many links the kernel follows in one path.
+/// Maximum number of symlinks that the kernel follows when resolving a path.
 const LINKS_MAX: usize = 40;
 
-/// The container's mounts. A mount comes before those below it.
+/// The container's mounts, with parents before their submounts.
 #[derive(Default)]
 pub(super) struct Tree(Vec<Mounted>);
 
 pub(super) struct Mounted {
-    /// The mount's number in the images.
+    /// The mount ID in the CRIU images.
     pub(super) id: u32,
     pub(super) point: PathBuf,
     pub(super) content: Content,
 }
 
 pub(super) enum Content {
-    /// The files are there already, below this root.
+    /// The mount's files already exist on the host, under this root directory.
     Files(OwnedFd),
-    /// The kernel will make the files.
+    /// The kernel generates the mount's files, as for `/proc`.
     Kernel,
 }
 
-/// Whether CRIU would follow a link at the end of a path.
+/// Whether CRIU follows a symlink in the last component of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     Followed,
@@ -47,41 +49,43 @@ pub(super) enum End {
 }
 
 impl Tree {
-    /// Adds a mount. It must be on top of all others: a mask that is mounted underneath `/proc` hides nothing.
+    /// Adds a mount, which must be the topmost one at its path: a masking mount underneath `/proc` would hide
+    /// nothing.
     pub(super) fn mount(&mut self, mount: Mounted, parent: u32) -> Result<(), GuardError> {
         let point = &mount.point;
         let is_on_top = point.as_os_str() == "/" || self.check(point, End::Followed)?.id == parent;
         let is_unique = self.0.iter().all(|other| other.id != mount.id);
-        require!(is_on_top && is_unique, "the mount at {point:?} has no proper place in the tree of mounts");
+        require!(is_on_top && is_unique, "the mount at {point:?} has the wrong parent or a duplicate ID");
         self.0.push(mount);
         Ok(())
     }
 
-    /// Checks a path, and returns the mount that it is on. The file need not exist.
+    /// Validates a path and returns the mount that contains it. The file need not exist.
     pub(super) fn check(&self, path: &Path, end: End) -> Result<&Mounted, GuardError> {
         let bytes = path.as_os_str().as_bytes();
         let found = self.0.iter().rev().find_map(|mount| Some((mount, below(bytes, &mount.point)?)));
         let Some((mount, rest)) = found.filter(|_| is_plain(bytes)) else {
-            return Err(GuardError::Forbidden(format!("{path:?} is no plain path in the container")));
+            return Err(GuardError::Forbidden(format!("{path:?} is not a normalized absolute path in the container")));
         };
         let has_link = match &mount.content {
             Content::Files(root) => has_link(root, rest, end).map_err(failed(path))?,
             Content::Kernel => has_link_of_process(rest),
         };
-        require!(!has_link, "the container uses {path:?}, and that path now leads through a symbolic link");
-        // The kernel asks who may use these only when they are opened, and CRIU opens them with all capabilities. The process may
-        // have become root since.
+        require!(!has_link, "the container uses {path:?}, which now resolves through a symlink");
+        // The kernel checks access to these files only at open, and CRIU opens them with all capabilities.
+        // The process they expose may have become root since the original open.
         let shows_memory = matches!(mount.content, Content::Kernel)
             && ["mem", "environ"].iter().any(|name| path.ends_with(name));
         require!(
             !shows_memory,
-            "the container has {path:?} open, and would get it back with the rights of root"
+            "the container has {path:?} open, which a restore would reopen with root privileges"
         );
         Ok(mount)
     }
 
-    /// Checks the name of a Unix socket. CRIU removes what has that name and binds it, as the container's `root`. The program chose
-    /// the name, so it may have links, as `/var/run` is one. But a user's link must lead to a directory of that user.
+    /// Validates the path of a Unix socket, which CRIU unlinks and binds as the container's `root`. The
+    /// application chose the path, so it may contain symlinks such as `/var/run`. But a non-root user's
+    /// symlink must lead to a directory owned by that user.
     pub(super) fn check_socket(&self, path: &Path, root: u32) -> Result<(), GuardError> {
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
         let (mut left, mut dir, mut linkers) =
@@ -93,7 +97,7 @@ impl Tree {
                 _ => dir.push(name),
             }
             if let Some((owner, Some(target))) = self.owner_and_target(&dir)? {
-                require!(linkers.len() < LINKS_MAX, "the socket {path:?} is behind too many links");
+                require!(linkers.len() < LINKS_MAX, "too many levels of symlinks in socket path {path:?}");
                 linkers.push(owner);
                 dir.pop();
                 left.extend(names(&target));
@@ -103,12 +107,12 @@ impl Tree {
         let is_theirs = linkers.into_iter().all(|linker| linker == root || Some(linker) == owner);
         require!(
             is_theirs,
-            "a user's symbolic link leads the socket {path:?} to {dir:?}, which isn't that user's"
+            "a non-root user's symlink redirects socket {path:?} to {dir:?}, which that user does not own"
         );
         Ok(())
     }
 
-    /// The owner of a file that is there already, and where it leads if it is a link.
+    /// Returns the owner of an existing file and, if it is a symlink, its target.
     fn owner_and_target(&self, path: &Path) -> Result<Option<(u32, Option<PathBuf>)>, GuardError> {
         let mount = self.check(path, End::NotFollowed)?;
         let Content::Files(root) = &mount.content else { return Ok(None) };
@@ -121,7 +125,7 @@ impl Tree {
     }
 }
 
-/// The rest of a plain path below a mount point.
+/// Returns a normalized `path` relative to the mount point `point`, if it is under it.
 fn below<'p>(path: &'p [u8], point: &Path) -> Option<&'p [u8]> {
     let point = point.as_os_str().as_bytes();
     let rest = path.strip_prefix(point)?;
@@ -143,7 +147,8 @@ fn has_link(root: &OwnedFd, path: &[u8], end: End) -> Result<bool, Errno> {
     }
 }
 
-/// Whether a path within `/proc` has one of the links that lead to what a process uses (symlink(7), "Magic links").
+/// Returns whether a path within `/proc` contains a magic link, such as `PID/fd/N` or `PID/root`
+/// (symlink(7)).
 fn has_link_of_process(path: &[u8]) -> bool {
     let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
     let is_process = names[0].ends_with(b"self") || names[0].iter().all(u8::is_ascii_digit);

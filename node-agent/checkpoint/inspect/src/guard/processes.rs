@@ -1,5 +1,5 @@
-//! Checks the ids, capabilities and limits of every thread. The numbers of the fields are those of CRIU's `pstree.proto`,
-//! `core.proto` and `creds.proto`.
+//! Validates the UIDs, GIDs, capabilities and rlimits of every thread in the CRIU images. Field numbers come
+//! from CRIU's `pstree.proto`, `core.proto` and `creds.proto`.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -17,7 +17,7 @@ const CORE_THREAD: u32 = 5;
 
 const TASK_STATE: u32 = 1;
 const TASK_LIMITS: u32 = 8;
-/// An earlier place of the seccomp mode and filter. CRIU prefers these fields to those of the thread.
+/// Legacy per-process fields for the seccomp mode and filter. CRIU prefers them over the per-thread fields.
 const TASK_OLD_SECCOMP: [u32; 2] = [11, 12];
 const LIMITS_EACH: u32 = 1;
 const LIMIT_HARD: u32 = 2;
@@ -29,43 +29,44 @@ const THREAD_SECCOMP_FILTER: u32 = 12;
 const CREDENTIALS_IDS: RangeInclusive<u32> = 1..=8;
 const CREDENTIALS_GROUPS: u32 = 14;
 const CREDENTIALS_NO_NEW_PRIVILEGES: u32 = 18;
-/// The inheritable, permitted, effective, bounding and ambient sets, each in words of 32 bits.
+/// Field numbers of the inheritable, permitted, effective, bounding and ambient capability sets, each a list
+/// of 32-bit words.
 const CREDENTIALS_CAPABILITIES: [u32; 5] = [9, 10, 11, 12, 19];
 
-/// The state of a process that has ended, and that nobody has reaped.
+/// CRIU's task state for a zombie process.
 const ZOMBIE: u32 = 2;
 
 /// The bit of `CAP_NET_RAW`.
 pub(super) const NET_RAW: u32 = 1 << 13;
 
-/// A process in the images.
+/// A process in the CRIU images.
 pub(super) struct Process {
     pub(super) pid: u32,
-    /// The threads, the main thread first. A zombie has none.
+    /// The process's threads, main thread first. Empty for a zombie.
     pub(super) threads: Vec<Thread>,
 }
 
-/// What a thread's image says about seccomp.
+/// The seccomp state of a thread in the CRIU images.
 #[derive(Clone, Copy)]
 pub(super) struct Thread {
     pub(super) seccomp_mode: u32,
-    /// The place of its oldest filter in the list of all filters.
+    /// Index of the thread's oldest filter in the seccomp image's filter list.
     pub(super) first_filter: u32,
 }
 
-/// Returns all processes. The first one is the parent or ancestor of all others.
+/// Validates and returns all processes in the images. The first is the ancestor of all others.
 pub(super) fn admit(images: &mut Images<'_>, grant: &Grant) -> Result<Vec<Process>, GuardError> {
     let (mut processes, mut seen) = (Vec::new(), BTreeSet::new());
     for entry in images.read("pstree")?.entries() {
         let entry = entry?;
         let (pid, numbers) = (entry.number(TREE_PID)?, entry.numbers(TREE_THREADS)?);
         let mut threads = Vec::from_iter(admit_thread(images, grant, pid, pid)?);
-        // The list of a zombie's threads has no meaningful number.
+        // A zombie's thread list contains no meaningful TID.
         let numbers = if threads.is_empty() { vec![pid] } else { numbers };
         let is_in_tree = (entry.number(TREE_PARENT)? == 0) == processes.is_empty()
             && numbers.first() == Some(&pid)
             && numbers.iter().all(|number| seen.insert(*number));
-        require!(is_in_tree, "process {pid} has no proper place in the tree of processes");
+        require!(is_in_tree, "process {pid} has an invalid parent or thread list in the process tree");
         for number in &numbers[1..] {
             threads.extend(admit_thread(images, grant, pid, *number)?);
         }
@@ -74,7 +75,7 @@ pub(super) fn admit(images: &mut Images<'_>, grant: &Grant) -> Result<Vec<Proces
     Ok(processes)
 }
 
-/// Returns `None` if the process is a zombie. Nothing of a zombie runs.
+/// Validates one thread. Returns `None` for a zombie, which never runs any code.
 fn admit_thread(
     images: &mut Images<'_>,
     grant: &Grant,
@@ -99,12 +100,12 @@ fn admit_thread(
 
 fn check_task(task: &Message<'_>, grant: &Grant, pid: u32) -> Result<(), GuardError> {
     let is_old = TASK_OLD_SECCOMP.iter().any(|field| task.has(*field));
-    require!(!is_old, "process {pid} describes its seccomp filter in an earlier format");
-    // CRIU raises its own limit of open files, and its children begin with that limit.
+    require!(!is_old, "process {pid} has a seccomp filter in an unsupported legacy format");
+    // CRIU raises its own `RLIMIT_NOFILE`, and its children inherit that limit.
     let limits = task.message(TASK_LIMITS)?;
     let limit = limits.messages(LIMITS_EACH).nth(libc::RLIMIT_NOFILE as usize);
     let (most, granted) = (limit.map_or(Ok(u64::MAX), |limit| limit?.long(LIMIT_HARD))?, grant.open_files);
-    require!(most <= granted, "process {pid} may open {most} files, but the container only {granted}");
+    require!(most <= granted, "open file limit {most} of process {pid} exceeds the container's limit of {granted}");
     Ok(())
 }
 
@@ -112,20 +113,20 @@ fn check_credentials(credentials: &Message<'_>, grant: &Grant, pid: u32) -> Resu
     for field in CREDENTIALS_IDS.chain([CREDENTIALS_GROUPS]) {
         for id in credentials.numbers(field)? {
             let is_mapped = grant.ids.iter().any(|[first, _, count]| id >= *first && id - first < *count);
-            require!(is_mapped, "process {pid} has the user or group id {id}, which the container lacks");
+            require!(is_mapped, "process {pid} has UID or GID {id}, which is not mapped in the container");
         }
     }
     for set in CREDENTIALS_CAPABILITIES {
-        // Like CRIU, this ignores all words but the first two.
+        // Like CRIU, ignore all but the first two words.
         let bits = credentials.numbers(set)?.iter().rev().fold(0, |high, low| high << 32 | u64::from(*low));
         let more = bits & !grant.capabilities;
         require!(
             more == 0,
-            "process {pid} has capability {}, which the container lacks",
+            "process {pid} has capability {}, which is not allowed for the container",
             more.trailing_zeros()
         );
     }
     let has_flag = credentials.number(CREDENTIALS_NO_NEW_PRIVILEGES)? == 1;
-    require!(has_flag || !grant.no_new_privileges, "process {pid} could gain new privileges");
+    require!(has_flag || !grant.no_new_privileges, "process {pid} lacks the required no_new_privs flag");
     Ok(())
 }

@@ -1,10 +1,12 @@
-//! Sees to it that every thread gets this node's seccomp filters.
+//! Ensures that every restored thread gets this node's seccomp filters.
 //!
-//! The kernel asks all filters of a thread and takes the strictest answer. So it doesn't matter which other filters a thread has:
-//! those of another node, its program's own, or forged ones. Where one of ours is missing, it is added as the oldest
-//! filter. Of two error numbers the kernel takes that of the newer filter, so calls that were refused before fail as before.
+//! The kernel runs all of a thread's filters and applies the strictest result, so additional filters are
+//! harmless, whether they come from another node, the application or an attacker. If one of this node's
+//! filters is missing, it is inserted as the oldest. When two filters return an errno, the kernel uses the
+//! newer filter's, so syscalls that were already denied fail as before.
 //!
-//! CRIU's `seccomp.proto` is one list of all filters. Each names the filter that is installed after it.
+//! CRIU's `seccomp.proto` is a single list of all filters. Each entry points to the filter installed after
+//! it.
 
 use super::images::Images;
 use super::processes::Process;
@@ -18,7 +20,7 @@ const FILTER_FLAGS: u32 = 3;
 
 /// `SECCOMP_FILTER_FLAG_TSYNC`: the filter is installed in all threads of the process.
 const ALL_THREADS: u32 = 1;
-/// `SECCOMP_FILTER_FLAG_LOG`: the kernel logs the calls that the filter doesn't allow.
+/// `SECCOMP_FILTER_FLAG_LOG`: the kernel logs the syscalls that the filter does not allow.
 const LOG: u32 = 2;
 
 pub(super) fn admit(
@@ -42,17 +44,19 @@ pub(super) fn admit(
     images.tighten(&image, &[list], [Tightened::Filter])
 }
 
-/// The filters of all threads.
+/// The seccomp filter chains of all threads in the images.
 struct Chains<'a> {
     filters: Vec<Message<'a>>,
-    /// For each filter of the image, whether no thread has had it so far. CRIU lets no two threads share an entry.
+    /// For each filter in the image, whether no thread has referenced it yet. CRIU never shares an entry
+    /// between threads.
     is_unused: Vec<bool>,
     ours: &'a [Vec<u8>],
 }
 
 impl Chains<'_> {
-    /// Either the main thread installs its filters in all threads, or each thread installs its own. In a mix of both the kernel
-    /// installs nothing for the main thread, and CRIU takes the kernel's answer for a success.
+    /// Ensures that all threads of a process get this node's filters. Either the main thread installs its
+    /// filters with TSYNC, or each thread installs its own. With a mix of both, the kernel installs nothing
+    /// for the main thread, and CRIU mistakes the return value for success.
     fn admit(&mut self, Process { pid, threads }: &Process) -> Result<(), GuardError> {
         let Some((main, others)) = threads.split_first() else { return Ok(()) };
         let first = self.filters.get(main.first_filter as usize).ok_or(Malformed::Damaged)?;
@@ -69,23 +73,23 @@ impl Chains<'_> {
         Ok(())
     }
 
-    /// Adds those of our filters that the chain from `first` on lacks.
+    /// Adds any of this node's filters that are missing from the chain starting at index `first`.
     fn complete(&mut self, first: usize, flags: u32) -> Result<(), GuardError> {
         let mut missing: Vec<_> = self.ours.iter().collect();
         let mut next = Some(first);
         while let Some(at) = next {
             require!(
                 self.is_unused.get_mut(at).is_some_and(std::mem::take),
-                "a chain of seccomp filters is broken"
+                "a seccomp filter chain refers to a missing or already used filter"
             );
             let filter = &self.filters[at];
-            require!(filter.number(FILTER_FLAGS)? & !LOG == flags, "a seccomp filter has the wrong flags");
+            require!(filter.number(FILTER_FLAGS)? & !LOG == flags, "a seccomp filter has invalid flags");
             let program = filter.bytes(FILTER_PROGRAM)?;
             missing.retain(|ours| *ours != program);
             next = filter.has(FILTER_NEXT).then_some(filter.number(FILTER_NEXT)? as usize);
         }
         for program in missing {
-            // The new filter takes the place of the oldest one, so that the thread's own image stays as it is.
+            // The new filter takes the oldest filter's index, so the thread's own image needs no change.
             let mut filter = Message::default();
             filter.set_bytes(FILTER_PROGRAM, [program.as_slice()]);
             filter.set_numbers(
@@ -105,7 +109,8 @@ mod tests {
     use super::super::processes::Thread;
     use super::*;
 
-    /// Whether a process is admitted. Each of its threads has no filter, or ours with these flags.
+    /// Returns whether a process passes validation. Each thread has either no filter or the required filter
+    /// with the given flags.
     fn is_admitted(threads: &[Option<u32>]) -> bool {
         let filter = |flags: &Option<u32>| {
             let mut filter = Message::default();

@@ -1,7 +1,8 @@
-//! Checks the vDSO of each process (vdso(7)), which a program can overwrite like any other memory.
+//! Validates the vDSO of each process (vdso(7)), which an application can overwrite like any other memory.
 //!
-//! If it differs from this kernel's, CRIU writes a jump to wherever each of its symbols points. That could be CRIU's own code in
-//! the process, which has all capabilities then, and no seccomp filter.
+//! If the dumped vDSO differs from this kernel's, CRIU writes a jump instruction at the address of each of
+//! its symbols. A forged symbol could point into CRIU's restorer code, which runs in the process with all
+//! capabilities and no seccomp filter.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -12,7 +13,7 @@ use super::{GuardError, require};
 use checkpoint_criu::wire::Malformed;
 use checkpoint_process::ranges::PAGE_BYTES;
 
-// The fields and flags of CRIU's `mm.proto`, `vma.proto` and `pagemap.proto`.
+// Field numbers and flags from CRIU's `mm.proto`, `vma.proto` and `pagemap.proto`.
 const MAPPINGS: u32 = 14;
 const MAPPING_START: u32 = 1;
 const MAPPING_END: u32 = 2;
@@ -36,13 +37,14 @@ pub(super) fn check(images: &Images<'_>, process: &Process) -> Result<(), GuardE
             let start = mapping.long(MAPPING_START)?;
             let vdso = read(images, pid, start, mapping.long(MAPPING_END)?.wrapping_sub(start))?;
             let is_harmless = |vdso: Vec<u8>| points_within(&vdso) == Some(true) || is_ours(&vdso);
-            require!(vdso.is_some_and(is_harmless), "process {pid} has changed its vDSO");
+            require!(vdso.is_some_and(is_harmless), "process {pid} has a modified vDSO");
         }
     }
     Ok(())
 }
 
-/// A piece of a process's memory, if the images have all of it. Neighbouring runs of pages follow each other in the file.
+/// Reads a range of a process's memory, if the images contain all of it. Adjacent page runs are contiguous in
+/// the pages image.
 fn read(images: &Images<'_>, pid: u32, start: u64, bytes: u64) -> Result<Option<Vec<u8>>, GuardError> {
     let pagemap = images.read(&format!("pagemap-{pid}"))?;
     let (end, mut before, mut within) = (start.saturating_add(bytes), 0_u64, 0_u64);
@@ -63,9 +65,11 @@ fn read(images: &Images<'_>, pid: u32, start: u64, bytes: u64) -> Result<Option<
     Ok(Some(memory))
 }
 
-/// Whether all functions are within the vDSO. Nothing if it is malformed. The offsets are those of elf(5).
+/// Returns whether all function symbols point inside the vDSO, or `None` if it is malformed. Offsets are from
+/// elf(5).
 ///
-/// CRIU finds symbols by a hash table, which can lead anywhere behind the first. So all of that is taken for symbols.
+/// CRIU looks up symbols through a hash table, which can point anywhere after the first symbol, so all those
+/// bytes are checked as symbols.
 fn points_within(vdso: &[u8]) -> Option<bool> {
     const STRINGS: usize = 5;
     const SYMBOLS: usize = 6;
@@ -85,7 +89,8 @@ fn points_within(vdso: &[u8]) -> Option<bool> {
     Some(number(loaded_at) == 0 && used.all(|symbol| number(&symbol[8..16]) <= vdso.len() - JUMP_BYTES))
 }
 
-/// The code of a real vDSO may look like a symbol by chance.
+/// Returns whether `vdso` is identical to this kernel's. The code of a genuine vDSO may look like an
+/// out-of-bounds symbol by chance.
 fn is_ours(vdso: &[u8]) -> bool {
     ours(vdso.len()).is_some_and(|ours| ours == vdso)
 }

@@ -1,22 +1,23 @@
-//! Tells what this machine's processor can do, as far as programs may rely on it.
+//! Detects the CPU features of this node that applications may depend on.
 //!
-//! A program chooses its instructions once, when it starts. So a target must have all instructions that the source has. The
-//! scheduler compares both machines, because it knows both. CRIU's own comparison stays off: it also refuses differences
-//! that do no harm, such as flags that only the kernel uses.
+//! An application selects its instruction set once, at startup, so a migration target must support every
+//! instruction that the source does. The scheduler compares the two nodes, since it knows both. CRIU's own
+//! CPU check is disabled because it also rejects harmless differences, such as flags that only the kernel
+//! uses.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 
-/// Reads the processor's flags, and the size in bytes of the area in which its registers are saved (0 if unknown).
+/// Returns the CPU flags and the size of the XSAVE register area in bytes (0 if unknown).
 ///
 /// # Errors
-/// When `/proc/cpuinfo` can't be read.
+/// Fails if `/proc/cpuinfo` can't be read.
 pub fn read() -> io::Result<(BTreeSet<String>, u32)> {
     Ok((flags(&fs::read_to_string("/proc/cpuinfo")?), xsave_bytes()))
 }
 
-/// The flags that all processors of this machine have. They may differ.
+/// Returns the flags common to all CPUs in `/proc/cpuinfo`. Individual CPUs may differ.
 fn flags(cpuinfo: &str) -> BTreeSet<String> {
     let lines = cpuinfo.lines().filter_map(|line| line.split_once(':'));
     let mut sets = lines
@@ -26,7 +27,8 @@ fn flags(cpuinfo: &str) -> BTreeSet<String> {
     sets.fold(first, |all, set| all.intersection(&set).cloned().collect())
 }
 
-/// The size of the save area for the registers that the kernel has enabled (Intel's manual, volume 1, 13.2: leaf 0xD, EBX).
+/// Returns the XSAVE area size for the registers that the kernel has enabled (Intel SDM volume 1, 13.2: CPUID
+/// leaf 0xD, EBX).
 fn xsave_bytes() -> u32 {
     let highest = core::arch::x86_64::__cpuid(0).eax;
     if highest < 0xd { 0 } else { core::arch::x86_64::__cpuid_count(0xd, 0).ebx }

@@ -1,8 +1,9 @@
-//! Finds open databases of SQLite that a move would break.
+//! Detects open SQLite databases that a migration would break.
 //!
-//! The files of the writable layer and of a tmpfs are made anew on the target, and the kernel lets nobody choose their inode
-//! numbers. SQLite remembers the number of an open database. In its default mode it stops writing when the number has changed. In
-//! WAL mode it takes the database for two files, so that old and new connections of one process don't lock each other out.
+//! Files in the writable layer or on a tmpfs are recreated on the target, and the kernel offers no way to
+//! choose their inode numbers. SQLite caches the inode number of an open database. In its default journal
+//! mode it stops writing once the number changes. In WAL mode it treats the database as two files, so old and
+//! new connections in one process no longer lock each other out.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -11,19 +12,20 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{OFlags, fcntl_getfl, fstatfs};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-/// The first bytes of a database (<https://sqlite.org/fileformat.html>).
+/// Magic bytes at the start of an SQLite database (<https://sqlite.org/fileformat.html>).
 const HEADER: [u8; 16] = *b"SQLite format 3\0";
-/// The size of a database is a multiple of this.
+/// SQLite's minimum page size. The size of a database file is always a multiple of it.
 const SMALLEST_PAGE_BYTES: u64 = 512;
 
-/// Whether a process's descriptor is of such a database, and is open for reading and writing.
+/// Returns whether `fd` is an SQLite database that is open read-write on overlayfs or tmpfs.
 pub(super) fn would_break(pid: i32, fd: i32, file: &Metadata) -> bool {
     let may_be = file.is_file() && file.nlink() > 0 && file.len().is_multiple_of(SMALLEST_PAGE_BYTES);
-    // The file may have been closed meanwhile, or is empty.
+    // Reading fails if the file is empty or was closed in the meantime.
     may_be && look_into(pid, fd).unwrap_or(false)
 }
 
-/// Reads through a duplicate of the descriptor. To open the file again would break a lease on it.
+/// Checks the file system, access mode and header through a duplicate of `fd`. Reopening the file would break
+/// any lease on it.
 fn look_into(pid: i32, fd: i32) -> io::Result<bool> {
     let process = pidfd_open(Pid::from_raw(pid).ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
     let file = File::from(pidfd_getfd(process, fd, PidfdGetfdFlags::empty())?);

@@ -1,8 +1,8 @@
-//! Listeners with `TCP_DEFER_ACCEPT` (tcp(7)), and their silent clients.
+//! Handles listeners with `TCP_DEFER_ACCEPT` (tcp(7)) and their idle clients.
 //!
-//! Such a client believes that it is connected. But the kernel keeps the handshake open until the client sends something, and
-//! CRIU can't carry a handshake. When the listener's time is over, the kernel completes the handshake by itself. A move waits for
-//! that while the task runs.
+//! A client that has sent nothing yet considers itself connected, but the kernel keeps the handshake open
+//! until data arrives, and CRIU can't checkpoint a handshake. Once the listener's deferral period expires,
+//! the kernel completes the handshake itself. A migration waits for that while the task keeps running.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,12 +15,14 @@ use rustix::net::{getsockname, sockopt::socket_acceptconn};
 use super::diag;
 use checkpoint_process::sys;
 
-/// The longest time of a listener that a move waits for. The kernel rounds Apache's 30 seconds up to this.
+/// Longest `TCP_DEFER_ACCEPT` period that a migration waits out. The kernel rounds Apache's 30 seconds up to
+/// this value.
 pub(super) const DEFER_SECONDS_MAX: u32 = 31;
-/// How long a move waits for a moment without silent clients. The kernel's timers may be late by an eighth.
+/// How long a migration waits for all deferred handshakes to complete. Kernel timers can fire late by up to
+/// an eighth of their period.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(36);
 
-/// A listener that defers.
+/// A listening socket with `TCP_DEFER_ACCEPT` set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Deferring {
     pub(super) port: u16,
@@ -35,20 +37,20 @@ impl Deferring {
     }
 }
 
-/// The ports at which a task's listeners defer.
+/// The ports on which a task listens with `TCP_DEFER_ACCEPT`.
 #[derive(Debug, Clone)]
 pub struct DeferringPorts {
-    /// A process in the task's network namespace.
+    /// Host PID of a process in the task's network namespace.
     pub init: i32,
-    /// The ports, see [`super::Report::deferring`].
+    /// The listening ports, from [`super::Report::deferring`].
     pub ports: BTreeSet<u16>,
 }
 
 impl DeferringPorts {
-    /// Whether a handshake is open at one of the ports.
+    /// Returns whether any of the `TCP_DEFER_ACCEPT` ports has a half-open connection.
     ///
     /// # Errors
-    /// When the process has ended, or the kernel doesn't answer.
+    /// Fails if the process has exited or the sock_diag(7) query fails.
     pub fn have_silent_client(&self) -> io::Result<bool> {
         Ok(!self.ports.is_empty() && !diag::half_open_ports(self.init)?.is_disjoint(&self.ports))
     }

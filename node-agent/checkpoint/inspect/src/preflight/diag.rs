@@ -1,6 +1,7 @@
-//! Reads the kernel's socket tables (sock_diag(7)) of the container's network namespace.
+//! Queries the kernel's socket tables (sock_diag(7)) in a container's network namespace.
 //!
-//! A socket's own descriptor tells neither who is at the other end nor how many connections wait to be accepted.
+//! A socket's file descriptor reveals neither the peer socket nor the number of connections in the accept
+//! queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,86 +18,86 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const REQUEST_DUMP: u16 = 0x301;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-/// The length and the attributes of `struct unix_diag_msg` (linux/unix_diag.h).
+/// Size of `struct unix_diag_msg`. The constants below are its attribute types (linux/unix_diag.h).
 const UNIX_MESSAGE: usize = 16;
 const UNIX_NAME: u16 = 0;
 const UNIX_PEER: u16 = 2;
 const UNIX_WAITING: u16 = 3;
 const UNIX_QUEUES: u16 = 4;
 const UNIX_SHUTDOWN: u16 = 6;
-/// The state of a socket that neither sends nor receives, because its other end has been closed.
+/// Shutdown state of a socket that can neither send nor receive because its peer was closed.
 const SHUT_BOTH: u8 = 3;
 const SHOW_NAME_PEER_AND_QUEUES: u32 = 1 | 4 | 8 | 16;
-/// The length of `struct inet_diag_msg` (linux/inet_diag.h).
+/// Size of `struct inet_diag_msg` (linux/inet_diag.h).
 const INET_MESSAGE: usize = 72;
-/// The offset of the number of bytes, or of connections, that wait in the socket.
+/// Offset of `idiag_rqueue`: the number of unread bytes or, for a listener, of unaccepted connections.
 const WAITING: usize = 56;
 const FAMILIES: [i32; 2] = [libc::AF_INET, libc::AF_INET6];
-/// Bits for states of `enum tcp_state`.
+/// TCP states from `enum tcp_state`. The `u32` constants below are bit masks of these states.
 const ESTABLISHED: u8 = 1;
 const LISTEN: u8 = 10;
 const HALF_OPEN: u32 = 1 << 3 | 1 << 12;
-/// The states in which a socket has ended its data, and the peer hasn't acknowledged the end.
+/// TCP states in which the socket is closing and the peer hasn't acknowledged its FIN.
 const ENDING: u32 = 1 << 4 | 1 << 9 | 1 << 11;
-/// The states in which a socket hasn't received the end of its peer's data.
+/// TCP states in which the socket hasn't received the peer's FIN yet.
 const RECEIVING: u32 = 1 << ESTABLISHED | 1 << 4 | 1 << 5;
-/// The offset of a socket's inode, which is 0 if no process has the socket.
+/// Offset of `idiag_inode`, which is 0 if no process owns the socket.
 const INODE: usize = 68;
-/// The attribute with `struct tcp_info`, and the offset of its `tcpi_notsent_bytes`.
+/// The attribute that holds `struct tcp_info`, followed by the offset of its `tcpi_notsent_bytes` field.
 const INET_INFO: u16 = 2;
 const NOT_SENT: usize = 144;
-/// How many bytes the kernel puts into one answer at most.
+/// Maximum size of one netlink response from the kernel.
 const ANSWER: usize = 32 << 10;
 
-/// A Unix socket.
+/// The state of a Unix socket, as reported by sock_diag(7).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct UnixSocket {
-    /// The inode of the socket at the other end. It is 0 while that end waits to be accepted.
+    /// Inode of the peer socket. It is 0 until the connection is accepted.
     pub(crate) peer: Option<u64>,
-    /// The socket's address: a path, or a name that begins with `@`.
+    /// The bound address: a path, or an abstract name prefixed with `@`.
     pub(crate) name: Option<String>,
-    /// The inodes of the sockets that wait to be accepted, if this socket listens.
+    /// For a listener, the inodes of the client sockets in its accept queue.
     pub(crate) waiting: Vec<u64>,
-    /// How many sockets may wait, if this socket listens.
+    /// For a listener, the maximum length of its accept queue.
     pub(crate) backlog: u32,
-    /// How many bytes the next read would get.
+    /// Number of bytes that the next read would return.
     pub(super) unread: u32,
 }
 
-/// Connections that CRIU can't carry, because no process has them yet. They last for a moment only, unless the program
-/// doesn't accept them.
+/// In-flight socket state that CRIU can't checkpoint, mainly connections that no process owns yet. This state
+/// is short-lived unless the application stops accepting connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshakes {
-    /// The listening sockets that have complete connections which nobody has accepted.
+    /// TCP listeners with established connections in their accept queue.
     pub waiting: Vec<Waiting>,
-    /// The number of connections that have seen only the first of the three packets by which a connection begins.
-    /// Connections that have been in this state for long are left out, because their other ends are gone.
+    /// Number of half-open TCP connections, for which only the SYN has arrived. Stale ones aren't counted,
+    /// because their clients are gone.
     pub half_open: u32,
-    /// How many bytes of datagrams no process has read yet. CRIU drops them.
+    /// Bytes of unread UDP datagrams, which CRIU drops.
     pub unread: u32,
-    /// The inodes of the sockets whose local peer was closed, and still has data for them. CRIU doesn't see a closed socket.
+    /// Inodes of TCP sockets whose local peer was closed with data still to deliver. CRIU doesn't see the
+    /// closed socket.
     pub cut_short: BTreeSet<u64>,
-    /// The number of connections that the task has closed, and whose last data the kernel hasn't sent yet.
+    /// Number of TCP connections that the task has closed but that still have unsent data.
     pub unsent: usize,
-    /// The number of Unix connections that nobody has accepted. CRIU would make them again as root, or fail.
+    /// Number of unaccepted Unix socket connections. CRIU would either recreate them as root or fail.
     pub unix_waiting: usize,
-    /// The number of named Unix sockets with unread datagrams. CRIU would confuse their senders.
+    /// Number of named Unix sockets with unread datagrams. CRIU would mix up the senders of those datagrams.
     pub unix_unread: usize,
 }
 
-/// A listening socket whose connections nobody accepts.
+/// A TCP listener with unaccepted connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// The address at which the socket listens.
     pub address: SocketAddr,
-    /// The number of connections that wait.
+    /// Number of connections in the accept queue.
     pub connections: u32,
-    /// The socket's inode.
+    /// Inode of the listening socket.
     pub inode: u64,
 }
 
 impl Handshakes {
-    /// Whether there are no such connections, so that a dump may begin. `unread` and `unsent` aren't considered.
+    /// Returns whether no pending socket state prevents a dump. Ignores `unread` and `unsent`.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
@@ -109,17 +110,17 @@ impl Handshakes {
 impl fmt::Display for Handshakes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let waiting = self.waiting.iter().map(|Waiting { address, connections, .. }| {
-            format!("{connections} connections to {address} aren't accepted yet")
+            format!("{connections} connections to {address} not yet accepted")
         });
         let others = [
-            (self.unix_waiting, "Unix connections aren't accepted yet"),
-            (self.unix_unread, "named Unix sockets have unread datagrams"),
+            (self.unix_waiting, "Unix socket connections not yet accepted"),
+            (self.unix_unread, "named Unix sockets with unread datagrams"),
             (
                 self.cut_short.len().max(self.unsent),
-                "connections that the task has closed still have data to deliver",
+                "connections closed by the task with undelivered data",
             ),
-            (self.half_open as usize, "handshakes under way"),
-            (self.unread as usize, "bytes of datagrams not read yet"),
+            (self.half_open as usize, "TCP handshakes in progress"),
+            (self.unread as usize, "bytes of unread UDP datagrams"),
         ];
         let others =
             others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
@@ -127,11 +128,11 @@ impl fmt::Display for Handshakes {
     }
 }
 
-/// The TCP connections of a process's network namespace that aren't established or accepted yet, and the datagrams that
-/// aren't read. If the kernel can't be asked for datagrams, there are none.
+/// Returns the half-open and unaccepted connections and the unread datagrams in the network namespace of
+/// `pid`. If the UDP query fails, no unread datagrams are reported.
 ///
 /// # Errors
-/// When the network namespace can't be entered, or the kernel doesn't answer.
+/// Fails if the network namespace can't be entered or the sock_diag(7) query fails.
 pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
     let mut found = Handshakes::default();
     let of = |protocol, states| FAMILIES.map(|family| inet_request(family, protocol, states));
@@ -150,7 +151,7 @@ pub fn handshakes(pid: i32) -> io::Result<Handshakes> {
     Ok(found)
 }
 
-/// The complete connections that no process has: the local port, and the address at the other end.
+/// Returns the local port and remote address of each established but unaccepted TCP connection.
 pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> {
     // A connection gets an inode when it is accepted.
     let waiting =
@@ -158,13 +159,15 @@ pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> 
     Ok(waiting.map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE))).collect())
 }
 
-/// The local ports with an open handshake. A client that hasn't answered two repeated packets is gone.
+/// Returns the local ports that have a half-open connection. A client counts as gone after two
+/// retransmissions.
 pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
     let open = tcp_sockets(pid, HALF_OPEN)?.into_iter().filter(|message| message[3] < 2);
     Ok(open.map(|message| address(&message, LOCAL).port()).collect())
 }
 
-/// Whether the kernel still sends for a socket that no process has. A peer that hasn't answered three repeated packets is gone.
+/// Returns whether an orphaned TCP socket still has unsent data. The peer counts as gone after three
+/// retransmissions.
 fn is_closed_with_unsent_data(message: &[u8]) -> bool {
     let first = split(&message[INET_MESSAGE..], 4, 2);
     let mut attributes = std::iter::successors(first, |(_, _, rest)| split(rest, 4, 2));
@@ -173,9 +176,9 @@ fn is_closed_with_unsent_data(message: &[u8]) -> bool {
         && attributes.any(|(kind, info, _)| kind == INET_INFO && number(info, NOT_SENT) > 0)
 }
 
-/// The inodes of the sockets that still wait for data from one of the `ending` sockets that no process has any more.
+/// Returns the inodes of the sockets that still expect data from an orphaned local socket in `ending`.
 fn cut_short(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
-    // One end may be an IPv6 socket that speaks IPv4.
+    // Either end may be an IPv6 socket with an IPv4-mapped address.
     let ends = |message: &[u8], order: [End; 2]| {
         order.map(|end| address(message, end)).map(|end| (end.ip().to_canonical(), end.port()))
     };
@@ -196,7 +199,7 @@ fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
     Ok(answers.into_iter().flatten().filter(|message| message.len() >= INET_MESSAGE).collect())
 }
 
-/// The Unix sockets of a process's network namespace, by their inodes.
+/// Returns the Unix sockets in the network namespace of `pid`, keyed by inode.
 pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
     let answers = ask(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
     Ok(answers.concat().iter().filter_map(|message| unix_socket(message)).collect())
@@ -215,7 +218,7 @@ fn inet_request(family: i32, protocol: i32, states: u32) -> Vec<u8> {
         .chain(protocol)
         .chain([1 << (INET_INFO - 1), 0])
         .chain(states.to_ne_bytes());
-    // The request is for any address and any cookie.
+    // Match any address and any cookie.
     head.chain([0; 40]).chain([0xff; 8]).collect()
 }
 
@@ -223,10 +226,10 @@ fn family_byte(number: i32) -> Option<u8> {
     u8::try_from(number).ok()
 }
 
-/// The bodies of the messages that answer one request.
+/// The bodies of the netlink messages that make up one response.
 type Bodies = Vec<Vec<u8>>;
 
-/// Makes requests in a network namespace, and returns the answers to each.
+/// Sends sock_diag(7) requests in the network namespace of `pid` and returns one response per request.
 fn ask(pid: i32, requests: Vec<Vec<u8>>) -> io::Result<Vec<io::Result<Bodies>>> {
     let socket = netlink::open(netlink::namespace_of(pid)?, SOCK_DIAG)?;
     let ask = |request: Vec<u8>| {
@@ -253,8 +256,8 @@ fn answers(socket: &OwnedFd) -> io::Result<Bodies> {
     }
 }
 
-/// Takes one message or attribute from the front. It begins with its length, header included, which has `width` bytes. The
-/// type follows, which has two.
+/// Splits one netlink message or attribute off the front of `bytes` and returns its type, its body and the
+/// remainder. The header starts with the total length (`width` bytes), followed by the type (two bytes).
 fn split(bytes: &[u8], head: usize, width: usize) -> Option<(u16, &[u8], &[u8])> {
     let length = match width {
         2 => usize::from(short(bytes, 0)?),
@@ -269,7 +272,7 @@ fn short(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
 }
 
-/// Reads a number in native byte order. Returns 0 if the message is too short.
+/// Reads a `u32` in native byte order. Returns 0 if the message is too short.
 fn number(bytes: &[u8], at: usize) -> u32 {
     let four = bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
     four.map_or(0, u32::from_ne_bytes)
@@ -291,14 +294,14 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
         }
         rest = after;
     }
-    // A datagram socket isn't shut down when its peer is closed. It never waits to be accepted either.
+    // A datagram socket isn't shut down when its peer closes, and it is never in an accept queue.
     closed |= i32::from(message[1]) == libc::SOCK_DGRAM;
-    // The end that was closed has no inode any more, and CRIU makes such a socket again (a JVM has one).
+    // A closed peer has no inode. CRIU can restore a socket in that state (every JVM has one).
     socket.peer = socket.peer.filter(|peer| *peer != 0 || !closed);
     Some((number(message, 4).into(), socket))
 }
 
-/// Reads an address. A name that isn't a path begins with a zero byte.
+/// Decodes a Unix socket address. An abstract name starts with a NUL byte, which is shown as `@`.
 fn unix_name(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes).into_owned();
     match text.strip_prefix('\0') {
@@ -314,7 +317,7 @@ fn add_unix(messages: &Bodies, found: &mut Handshakes) {
         found.unix_waiting += socket.waiting.len();
         named.extend((i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some()).then_some(socket));
     }
-    // Senders without names can't be confused.
+    // Unnamed senders can't be mixed up.
     if named.len() > 1 {
         found.unix_unread = named.iter().filter(|socket| socket.peer.is_none() && socket.unread > 0).count();
     }
@@ -329,12 +332,12 @@ fn add_inet(message: &[u8], found: &mut Handshakes) {
             connections,
             inode: number(message, INODE).into(),
         }),
-        // Who hasn't answered for a second is gone, or begins again.
+        // A client that hasn't responded for a second is gone or will retry.
         _half_open => found.half_open += u32::from(retransmitted == 0),
     }
 }
 
-/// The offsets of a port and an address in a message.
+/// Offsets of one endpoint's port and IP address in `struct inet_diag_msg`.
 type End = (usize, usize);
 const LOCAL: End = (4, 8);
 const REMOTE: End = (6, 24);

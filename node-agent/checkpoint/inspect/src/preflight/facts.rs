@@ -1,4 +1,5 @@
-//! Reads from `/proc` what preflight needs to know of a container's processes. Another module judges it.
+//! Collects the facts that the preflight checks need about a container's processes from `/proc`. Evaluating
+//! them is left to a separate module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
@@ -23,74 +24,75 @@ mod budget;
 mod descriptor;
 mod memory;
 
-/// The kinds of namespaces that all processes of a container must share.
+/// Namespace types that all processes of a container must share.
 const SHARED: [&str; 7] = ["user", "net", "pid", "ipc", "uts", "cgroup", "time"];
-/// Those kinds for which a process's children may get another namespace than the process has.
+/// Namespace types for which a process can have a separate namespace for its children (`*_for_children`).
 const CHILDREN: [&str; 2] = ["pid", "time"];
-/// The offset of the class in an ELF file, and the class of 32-bit programs (elf(5)).
+/// Offset of `EI_CLASS` in an ELF header, and its value for 32-bit binaries (elf(5)).
 const ELF_CLASS: (usize, u8) = (4, 1);
 /// The unit of `st_blocks` (stat(2)).
 const BLOCK_BYTES: u64 = 512;
 
-/// Everything that was found out about a container.
+/// The facts collected about a container for the preflight checks.
 #[derive(Debug, Clone)]
 pub(super) struct Facts {
     pub(super) init: Process,
-    /// The root directory of the init, as a path in the container.
+    /// Root directory of the init process, as a path inside the container.
     pub(super) root: PathBuf,
-    /// The processes that share their address space with another process.
+    /// Host PIDs of the processes that share their address space with another process.
     pub(super) sharing: BTreeSet<i32>,
-    /// The ports at which a handshake is open.
+    /// Local ports that have a half-open TCP connection.
     pub(super) half_open: BTreeSet<u16>,
-    /// See [`super::diag::Handshakes::cut_short`].
+    /// Inodes of TCP sockets whose local peer was closed with data still to deliver.
     pub(super) cut_short: BTreeSet<u64>,
     pub(super) processes: Vec<Process>,
     pub(super) mounts: Vec<Mount>,
-    /// The Unix sockets of its network namespace, by their inodes.
+    /// The Unix sockets in the container's network namespace, keyed by inode.
     pub(super) unix: BTreeMap<u64, UnixSocket>,
-    /// The listening sockets whose connections nobody has accepted for a while.
+    /// Listeners with connections that stayed unaccepted across several scans.
     pub(super) waiting: Vec<Waiting>,
-    /// The file locks of all processes on this machine.
+    /// The file locks of all processes on the node.
     pub(super) locks: Vec<locks::Entry>,
-    /// The container's limit of memory.
+    /// The container's memory limit.
     pub(super) limit_bytes: Option<u64>,
 }
 
-/// What was found out about one process.
+/// The facts collected about one process.
 #[derive(Debug, Clone)]
 pub(super) struct Process {
-    /// The process id on this machine.
+    /// Host PID.
     pub(super) pid: i32,
     pub(super) name: Name,
     pub(super) parent: i32,
-    /// The session, as the container numbers it. It is 0 if the session was begun outside of the container.
+    /// Session ID in the container's PID namespace, or 0 if the session was created outside the container.
     pub(super) session: i32,
-    /// The id of the process that traces this one, or 0.
+    /// Host PID of the process that traces this one, or 0 if there is none.
     pub(super) tracer: i32,
-    /// Whether signals wait for the process, while too many are queued for its user. The kernel counts them only by user.
+    /// Whether the process has pending signals while its user has too many queued. The kernel only counts
+    /// queued signals per user.
     pub(super) has_many_signals: bool,
-    /// The soft limit of open files.
+    /// The soft `RLIMIT_NOFILE`.
     pub(super) open_files_max: Option<u64>,
     pub(super) bits32: bool,
     pub(super) memory: Memory,
     pub(super) huge_bytes: u64,
-    /// The inodes of its namespaces, by their kinds.
+    /// Inodes of the process's namespaces, keyed by namespace type.
     pub(super) namespaces: BTreeMap<String, u64>,
     pub(super) descriptors: Vec<Descriptor>,
     pub(super) mappings: Vec<Mapping>,
 }
 
-/// A mapping of something that isn't the process's own memory. Each file is listed once.
+/// A memory mapping of a deleted file, kernel object or device. Each file is listed once.
 #[derive(Debug, Clone)]
 pub(super) struct Mapping {
-    /// The mapping's name in `/proc`.
+    /// The pathname shown in `/proc/PID/maps`.
     pub(super) link: String,
-    /// The size on disk, if the mapping is of a file that was deleted.
+    /// Disk usage of the mapped file, if the file was deleted.
     pub(super) deleted_bytes: Option<u64>,
     pub(super) device: Option<Device>,
 }
 
-/// A device file's kind and numbers.
+/// The type and device numbers of a device file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Device {
     pub(super) block: bool,
@@ -98,18 +100,19 @@ pub(super) struct Device {
     pub(super) minor: u32,
 }
 
-/// One mount of the container.
+/// An entry in the container's mount table.
 #[derive(Debug, Clone)]
 pub(super) struct Mount {
     pub(super) id: u64,
     pub(super) point: PathBuf,
-    /// The type of the file system.
+    /// File system type.
     pub(super) kind: String,
     /// The device of the file system, as `major:minor`.
     pub(super) device: String,
 }
 
-/// Reads everything about one process, except how much memory it has: that takes long, see [`memory()`].
+/// Collects the facts about one process, except for its memory usage, which is slow to read (see
+/// [`memory()`]).
 pub(super) fn process(pid: i32, budget: &mut Budget) -> io::Result<Process> {
     let base = PathBuf::from(format!("/proc/{pid}"));
     let status = status(pid)?;
@@ -131,12 +134,12 @@ pub(super) fn process(pid: i32, budget: &mut Budget) -> io::Result<Process> {
     })
 }
 
-/// Reads how much memory a process has.
+/// Reads the memory usage of a process.
 pub(super) fn memory(pid: i32) -> Memory {
     Memory::of(Path::new(&format!("/proc/{pid}")), &status(pid).unwrap_or_default())
 }
 
-/// Reads what a process is called in its container.
+/// Reads the command name of a process and its PID inside the container.
 pub fn name(pid: i32) -> Name {
     name_in(&status(pid).unwrap_or_default(), pid)
 }
@@ -150,7 +153,7 @@ fn status(pid: i32) -> io::Result<String> {
     fs::read_to_string(format!("/proc/{pid}/status"))
 }
 
-/// The value in a line `name: value`.
+/// Returns the value from the `name: value` line of `text`.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
 }
@@ -167,7 +170,7 @@ fn has_many_signals(pid: i32, status: &str) -> bool {
     let queued = field(status, "SigQ").and_then(|value| value.split('/').next()?.parse::<u64>().ok());
     let threads =
         || procfs::process::Process::new(pid).and_then(|process| process.tasks()).into_iter().flatten();
-    // Only realtime signals, from number 32 on, are queued more than once.
+    // Only real-time signals (32 and up) can be queued more than once.
     queued.is_some_and(|queued| queued > QUEUED_SIGNALS_MAX)
         && threads()
             .filter_map(|thread| thread.ok()?.status().ok())
@@ -198,7 +201,7 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
     for kind in SHARED.into_iter().chain(of_children.iter().map(String::as_str)) {
         match fs::metadata(base.join("ns").join(kind)) {
             Ok(meta) => found.insert(kind.to_owned(), meta.ino()),
-            // The kernel doesn't know this kind, or the process's children would have an init that has ended.
+            // The kernel lacks this namespace type, or the init of the children's namespace has exited.
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue,
             Err(cause) => return Err(cause),
         };
@@ -206,7 +209,7 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
     Ok(found)
 }
 
-/// The mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
+/// Returns a process's mappings of deleted files, kernel objects and devices (proc_pid_maps(5)).
 fn mappings(base: &Path, budget: &mut Budget) -> io::Result<Vec<Mapping>> {
     let text = bounded::text(base.join("maps"))?;
     let mut seen = BTreeSet::new();
@@ -224,7 +227,7 @@ fn mappings(base: &Path, budget: &mut Budget) -> io::Result<Vec<Mapping>> {
     Ok(found)
 }
 
-/// The addresses and the name of a mapping, if it needs a closer look.
+/// Returns the address range and pathname from a `maps` line, if the mapping could block a migration.
 fn mapped(line: &str) -> Option<(&str, &str)> {
     let range = line.split(' ').next()?;
     let link = line.splitn(6, ' ').nth(5)?.trim_start();
@@ -233,7 +236,7 @@ fn mapped(line: &str) -> Option<(&str, &str)> {
     closer.then_some((range, link))
 }
 
-/// The size on disk of a file that was deleted.
+/// Returns the disk usage of a regular file if it was deleted.
 fn deleted_bytes(meta: &Metadata) -> Option<u64> {
     (meta.is_file() && meta.nlink() == 0).then(|| meta.blocks() * BLOCK_BYTES)
 }
@@ -247,7 +250,7 @@ fn device(meta: &Metadata) -> Option<Device> {
     })
 }
 
-/// The mounts that a process sees (proc_pid_mountinfo(5)).
+/// Returns the mounts visible to a process (proc_pid_mountinfo(5)).
 pub(super) fn mounts(pid: i32) -> io::Result<Vec<Mount>> {
     let table = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
     Ok(table.lines().filter_map(mount).collect())
@@ -264,14 +267,14 @@ fn mount(line: &str) -> Option<Mount> {
     })
 }
 
-/// Decodes space, tab, newline and backslash, which the kernel writes as octal numbers.
+/// Decodes the octal escapes that mountinfo uses for space, tab, newline and backslash.
 fn unescaped(text: &str) -> String {
     [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
         .into_iter()
         .fold(text.to_owned(), |text, (code, plain)| text.replace(code, plain))
 }
 
-/// The file locks of all processes on this machine (proc_locks(5)).
+/// Returns the file locks of all processes on the node (proc_locks(5)).
 pub(super) fn locks() -> io::Result<Vec<locks::Entry>> {
     Ok(fs::read_to_string("/proc/locks")?.lines().filter_map(locks::Entry::parse).collect())
 }

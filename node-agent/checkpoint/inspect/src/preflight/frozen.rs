@@ -1,7 +1,7 @@
-//! The last look at a container, when it has just been frozen.
+//! The final preflight check, run right after a container is frozen.
 //!
-//! The container stands still meanwhile. So this looks only for what comes and goes within moments, and what CRIU wouldn't refuse
-//! at once: a command of `exec`, shared memory, and an open database.
+//! The check adds to the freeze time, so it covers only short-lived blockers that CRIU wouldn't reject
+//! immediately: an `exec` process, a shared address space and an open SQLite database.
 
 use std::fs;
 
@@ -13,10 +13,10 @@ use super::{database, facts};
 use checkpoint_memory::dirty::process::sharing;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 
-/// Why a frozen container must not be dumped at this moment.
+/// Returns a blocker if a frozen container must not be dumped right now.
 ///
 /// # Errors
-/// When the container's processes can't be listed.
+/// Fails if the container's processes can't be listed.
 pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, FreezerError> {
     let pids = freezer.pids()?;
     let has_entered = |pid: &&i32| {

@@ -1,4 +1,4 @@
-//! Decides from the facts what prevents a move. Pure.
+//! Evaluates the facts collected about a container and returns its migration blockers. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,14 +12,15 @@ pub(super) use conditions::QUEUED_SIGNALS_MAX;
 
 mod conditions;
 
-/// The highest number of a pseudoterminal that CRIU carries.
+/// Highest pseudoterminal index that CRIU supports.
 const TERMINAL_NUMBER_MAX: u64 = 1000;
-/// The name of all memory of memfd_secret(2).
+/// The pathname that `/proc` shows for all memfd_secret(2) memory.
 const SECRET_MEMORY: &str = "/secretmem (deleted)";
 
-/// The obstacles to a move. `provided` are the mount points that a restore will provide.
+/// Returns a container's migration blockers. `provided` lists the mount points that a restore will provide.
 pub(super) fn judge(facts: &Facts, provided: &[PathBuf]) -> Vec<Blocker> {
-    // Such an init doesn't show the container's mounts, so that every file would seem to be outside.
+    // A chrooted init doesn't show the container's mounts, so every file would appear to be outside the
+    // container.
     if facts.root != Path::new("/") {
         let condition = Condition::ChangedRoot(facts.root.clone());
         return vec![Blocker::Process { process: facts.init.name.clone(), condition }];
@@ -41,8 +42,8 @@ pub(super) fn judge(facts: &Facts, provided: &[PathBuf]) -> Vec<Blocker> {
     blockers
 }
 
-/// Whether the restored container would have more memory than its limit. Mapped files don't count: the kernel gives up
-/// their pages first.
+/// Returns a blocker if the restored container would exceed its memory limit. Mapped files don't count,
+/// because the kernel reclaims their pages first.
 fn over_limit(facts: &Facts) -> Option<Blocker> {
     let limit = facts.limit_bytes?;
     let of = |process: &Process| process.memory.own_bytes + process.memory.shared_bytes;
@@ -50,12 +51,12 @@ fn over_limit(facts: &Facts) -> Option<Blocker> {
     (needed > limit).then_some(Blocker::OverLimit { needed, limit })
 }
 
-/// The types of file systems that CRIU mounts again by itself.
+/// File system types that CRIU remounts by itself.
 const OWN_MOUNTS: [&str; 7] = ["proc", "sysfs", "devpts", "mqueue", "tmpfs", "cgroup", "cgroup2"];
 
 fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
     let is_provided = |mount: &&Mount| mount.point == Path::new("/") || provided.contains(&mount.point);
-    // If a file system is provided, CRIU also makes its other mounts from it.
+    // CRIU can recreate all other mounts of a file system from the one that is provided.
     let devices: BTreeSet<&str> =
         mounted.iter().filter(is_provided).map(|mount| mount.device.as_str()).collect();
     let foreign = |mount: &&Mount| {
@@ -71,12 +72,12 @@ fn process(process: &Process, init: &Process, members: &BTreeSet<i32>) -> Vec<Bl
     if process.tracer != 0 && !members.contains(&process.tracer) {
         blockers.push(Blocker::Traced { process: name(), by: process.tracer });
     }
-    // The init's parent is always outside of the container.
+    // The init process's parent is always outside the container.
     let born_inside = process.pid == init.pid || members.contains(&process.parent);
     if !born_inside || process.session == 0 {
         blockers.push(Blocker::Entered { process: name() });
     }
-    // The kernel takes the namespaces of a process that is ending. Such a process is no obstacle.
+    // An exiting process has already lost its namespaces and doesn't block a migration.
     if !process.namespaces.contains_key("net") {
         return blockers;
     }
@@ -91,7 +92,7 @@ fn descriptor(process: &Process, fd: &Descriptor, inside: &BTreeSet<u64>) -> Opt
     if let Some(object) = unsupported(fd) {
         return Some(Blocker::Descriptor { process: name(), fd: fd.fd, object });
     }
-    // A memory file (memfd) is on a mount that belongs to the kernel.
+    // A memfd is on a kernel-internal mount.
     if !fd.link.starts_with('/') || fd.link.starts_with("/memfd:") {
         return None;
     }
@@ -107,10 +108,10 @@ fn descriptor(process: &Process, fd: &Descriptor, inside: &BTreeSet<u64>) -> Opt
     deleted(process, &fd.link, fd.deleted_bytes)
 }
 
-/// The kinds of nameless kernel objects that CRIU can make again.
+/// Types of anonymous inodes that CRIU can restore.
 const CARRIED: [&str; 7] = ["eventfd", "eventpoll", "inotify", "signalfd", "timerfd", "fanotify", "pidfd"];
 
-/// The object behind a descriptor, if CRIU can't carry it.
+/// Returns the object behind a descriptor if CRIU can't checkpoint it.
 fn unsupported(fd: &Descriptor) -> Option<Object> {
     if fd.is_semaphore {
         return Some(Object::Semaphore);
@@ -134,7 +135,7 @@ fn unsupported(fd: &Descriptor) -> Option<Object> {
         return (!CARRIED.contains(&kind)).then(|| Object::Kernel { kind: kind.to_owned() });
     }
     match (fd.socket, fd.device) {
-        // An MPTCP socket also has a protocol on top of TCP, but its own message is more useful.
+        // An MPTCP socket also uses an upper layer protocol, but the MPTCP message is more helpful.
         (Some(SocketFacts { family, kind, protocol, .. }), _)
             if !is_carried_socket(family, kind, protocol) =>
         {
@@ -146,12 +147,12 @@ fn unsupported(fd: &Descriptor) -> Option<Object> {
     }
 }
 
-/// The kind of a nameless kernel object: `io_uring` for `anon_inode:[io_uring]`.
+/// Returns the type of an anonymous inode, such as `io_uring` for `anon_inode:[io_uring]`.
 fn kernel_object(link: &str) -> Option<&str> {
     Some(link.strip_prefix("anon_inode:")?.trim_matches(['[', ']']))
 }
 
-/// Whether CRIU can carry a socket of this kind.
+/// Returns whether CRIU can checkpoint a socket of this family, type and protocol.
 fn is_carried_socket(family: i32, kind: i32, protocol: i32) -> bool {
     match family {
         libc::AF_UNIX | libc::AF_NETLINK | libc::AF_PACKET => true,
@@ -163,11 +164,12 @@ fn is_carried_socket(family: i32, kind: i32, protocol: i32) -> bool {
     }
 }
 
-/// Whether CRIU can open a device again. It can for memory devices, terminals, and TUN/TAP (the kernel's devices.txt).
+/// Returns whether CRIU can reopen a device: true for memory devices, terminals and TUN/TAP (see the kernel's
+/// devices.txt).
 fn is_carried_device(device: Device) -> bool {
     let Device { block, major, minor } = device;
     let terminal = match major {
-        // Numbers below 64 are virtual consoles. Serial ports come after them.
+        // Minor numbers below 64 are virtual consoles; the rest are serial ports.
         4 => minor < 64,
         5 | 136..=143 => true,
         _ => false,
@@ -182,14 +184,15 @@ fn deleted(process: &Process, link: &str, bytes: Option<u64>) -> Option<Blocker>
     Some(Blocker::Deleted { process: process.name.clone(), path, bytes, limit_bytes })
 }
 
-/// The names of shared memory that the kernel shows as deleted files.
+/// Pathname prefixes of shared memory, which the kernel shows as deleted files.
 const SHARED_MEMORY: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "/[aio]"];
 
 fn is_shared_memory(link: &str) -> bool {
     SHARED_MEMORY.iter().any(|name| link.starts_with(name))
 }
 
-/// The size of all deleted files that are in use. Each file counts once.
+/// Returns the total size of the deleted files that are still open or mapped (CRIU's ghost files), counting
+/// each file once.
 pub(super) fn ghost_bytes(processes: &[Process]) -> u64 {
     let open = processes.iter().flat_map(|process| &process.descriptors);
     let mapped = processes.iter().flat_map(|process| &process.mappings);
@@ -209,7 +212,7 @@ fn mapped(process: &Process, mapping: &Mapping) -> Option<Blocker> {
     if mapping.link == SECRET_MEMORY {
         return refused(Object::SecretMemory);
     }
-    // CRIU carries the mapped ring of a packet socket.
+    // CRIU supports the mapped ring buffer of a packet socket.
     let is_ring = |fd: &Descriptor| {
         fd.link == mapping.link && fd.socket.is_some_and(|socket| socket.family == libc::AF_PACKET)
     };
@@ -219,24 +222,24 @@ fn mapped(process: &Process, mapping: &Mapping) -> Option<Blocker> {
     match mapping.device {
         Some(device) if device.major != 1 => refused(Object::Device { path: mapping.link.clone() }),
         Some(_) => None,
-        // The descriptor of this file has been reported already.
+        // The file is already reported through its descriptor.
         None if process.descriptors.iter().any(|fd| fd.link == mapping.link) => None,
         None => deleted(process, &mapping.link, mapping.deleted_bytes),
     }
 }
 
-/// All descriptors that are sockets, with their processes.
+/// Returns all socket descriptors, each with its process.
 fn sockets(processes: &[Process]) -> impl Iterator<Item = (&Process, &Descriptor)> {
     let all = processes.iter().flat_map(|process| process.descriptors.iter().map(move |fd| (process, fd)));
     all.filter(|(_, fd)| fd.socket.is_some())
 }
 
-/// Whether the other end of a Unix socket is outside of the container. `open` has the inodes of all sockets that the
-/// container's processes have open.
+/// Returns a blocker if the peer of a Unix socket is outside the container. `open` holds the inodes of all
+/// sockets that the container's processes have open.
 fn outside_peer(process: &Process, fd: &Descriptor, facts: &Facts, open: &BTreeSet<u64>) -> Option<Blocker> {
     let socket = facts.unix.get(&fd.file.1)?;
     let peer = socket.peer.filter(|peer| !open.contains(peer))?;
-    // The socket waits to be accepted. If a process of the container listens there, both ends are inside.
+    // Peer 0 means not accepted yet. If the listener is in the container, both ends are inside.
     let is_listener =
         |(inode, other): (&u64, &UnixSocket)| open.contains(inode) && other.waiting.contains(&fd.file.1);
     if peer == 0 && facts.unix.iter().any(is_listener) {
@@ -252,10 +255,10 @@ fn not_accepted(process: &Process, fd: &Descriptor, facts: &Facts) -> Option<Blo
     Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
 }
 
-/// The files that processes of the container have open, and processes outside of it have locked.
+/// Returns a blocker for each file that is open in the container and locked by a process outside it.
 ///
-/// A lock can belong to the container although the kernel names another process for it. A lock by flock(2) belongs to the
-/// open file. The process that took it may have ended, and its children still have the file.
+/// A lock can belong to the container even if the kernel reports another PID as its holder: a flock(2) lock
+/// belongs to the open file description, which children keep after the locking process exits.
 fn locked(facts: &Facts, members: &BTreeSet<i32>) -> Vec<Blocker> {
     let fds = facts.processes.iter().flat_map(|process| &process.descriptors);
     let own: BTreeSet<&locks::Entry> = fds.flat_map(|fd| &fd.locks).collect();

@@ -1,4 +1,4 @@
-//! The result of preflight: a value, and sentences for the user who asked for the move.
+//! The result of the preflight checks, and the messages shown to the user who requested the migration.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,214 +17,193 @@ mod object;
 pub use condition::Condition;
 pub use object::Object;
 
-/// What was found out about a container.
+/// The result of running the preflight checks on a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// The obstacles to a move.
+    /// Everything that currently prevents a migration.
     pub blockers: Vec<Blocker>,
-    /// The number of processes.
+    /// Number of processes in the container.
     pub processes: usize,
-    /// How many bytes of memory the processes have. Shared memory and files count once. Pages that processes share since a
-    /// fork count for each of them, because a restore makes them for each.
+    /// Total memory of all processes, in bytes. Shared memory and mapped files count once. Pages shared
+    /// copy-on-write since a fork count once per process, because a restore duplicates them.
     pub resident_bytes: u64,
-    /// How many of these bytes are shared memory without a file. All of it is compared while the container is frozen.
+    /// The part of `resident_bytes` that is shared memory without a backing file. All of that memory is
+    /// compared while the container is frozen.
     pub shared_bytes: u64,
-    /// How many bytes the processes have in huge pages.
+    /// Memory in huge pages, in bytes.
     pub huge_bytes: u64,
-    /// How many bytes are in deleted files that are still in use. They go along with the checkpoint.
+    /// Total size of the deleted files that are still in use (CRIU's ghost files). The checkpoint includes
+    /// them.
     pub ghost_bytes: u64,
-    /// A process that runs a 32-bit program, if there is one.
+    /// A process that runs a 32-bit binary, if any.
     pub bits32: Option<Name>,
-    /// The ports of the listeners that have `TCP_DEFER_ACCEPT`.
+    /// Ports of the listeners that have `TCP_DEFER_ACCEPT` set.
     pub deferring: BTreeSet<u16>,
 }
 
-/// An obstacle to a move.
+/// A reason why a container can't be migrated right now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reason", rename_all = "camelCase")]
 pub enum Blocker {
-    /// An obstacle in one of several containers.
+    /// A blocker in one container of a multi-container task.
     InContainer {
-        /// The container's name.
         container: String,
-        /// The obstacle.
         blocker: Box<Blocker>,
     },
-    /// Two containers have the same pipe or deleted file open. Each would get a copy of its contents.
+    /// Two containers have the same pipe or deleted file open. After a restore, each would have its own copy.
     OpenTwice {
-        /// The pipe or file.
         path: PathBuf,
     },
-    /// A process is in a condition in which it can't be moved.
+    /// A process is in a state that can't be migrated.
     Process {
-        /// The process.
         process: Name,
-        /// The condition.
         condition: Condition,
     },
-    /// A process has an object open that CRIU can't carry.
+    /// A process has a file descriptor for an object that CRIU can't checkpoint.
     Descriptor {
-        /// The process.
         process: Name,
-        /// The descriptor's number.
         fd: i32,
-        /// The object.
         object: Object,
     },
-    /// A process has mapped an object that CRIU can't carry. Its descriptor may be closed.
+    /// A process has mapped an object that CRIU can't checkpoint. The object's descriptor may already be
+    /// closed.
     Mapped {
-        /// The process.
         process: Name,
-        /// The object.
         object: Object,
     },
-    /// A process has a file open that isn't in the container.
+    /// A process has a file open that is outside the container's mounts.
     OutsideFile {
-        /// The process.
         process: Name,
-        /// The descriptor's number.
         fd: i32,
-        /// The file.
         path: PathBuf,
     },
-    /// A deleted file is in use, and is larger than what CRIU carries along.
+    /// A deleted file is still in use and exceeds CRIU's ghost file size limit.
     Deleted {
-        /// The process.
         process: Name,
-        /// The path that the file had.
+        /// The file's path before it was deleted.
         path: PathBuf,
-        /// Its size on disk.
+        /// The file's disk usage.
         bytes: u64,
-        /// The size of the largest deleted file that can be carried.
+        /// Maximum size of a deleted file that can be migrated.
         limit_bytes: u64,
     },
-    /// A zombie's session leader is a zombie, too.
+    /// A zombie process has a session leader that is also a zombie.
     Zombies {
-        /// The name of the zombie's program.
+        /// Command name of the zombie process.
         command: String,
     },
-    /// A file is open that the node has replaced or deleted, on a read-only mount.
+    /// A process has a file open on a read-only mount, and the file has since been replaced or deleted on the
+    /// host.
     Replaced {
-        /// The process.
         process: Name,
-        /// The path that the file had.
+        /// The file's path before it was replaced or deleted.
         path: PathBuf,
     },
-    /// The other end of a Unix socket isn't in the container.
+    /// The peer of a Unix socket is outside the container.
     OutsidePeer {
-        /// The process.
         process: Name,
-        /// The descriptor's number.
         fd: i32,
-        /// The address of either end, if it has one.
+        /// The address of the socket or its peer, if either is bound.
         address: Option<String>,
     },
-    /// Connections wait, and the program doesn't accept them.
+    /// A listener has pending connections that the application isn't accepting.
     NotAccepted {
-        /// The process that listens.
+        /// The process that owns the listener.
         process: Name,
-        /// The address at which it listens.
+        /// The listening address.
         address: SocketAddr,
-        /// The number of connections that wait.
+        /// Number of connections in the accept queue.
         connections: u32,
     },
-    /// A process outside of the container has locked one of the container's files.
+    /// A process outside the container holds a lock on one of the container's open files.
     Locked {
-        /// The process of the container that has the file open.
+        /// The container process that has the file open.
         process: Name,
-        /// The file.
         path: PathBuf,
-        /// The process that holds the lock, by its id on the node.
+        /// Host PID of the lock holder.
         by: i32,
     },
-    /// A debugger traces a process.
+    /// A process is being traced by a debugger outside the container.
     Traced {
-        /// The traced process.
         process: Name,
-        /// The process that traces it, by its id on the node.
+        /// Host PID of the tracer.
         by: i32,
     },
-    /// A process was started in the container from outside, and still runs.
+    /// A process that was started from outside the container (`exec`) is still running.
     Entered {
-        /// The process.
         process: Name,
     },
     /// A process uses a terminal in a way that can't be restored.
     Terminal {
-        /// The process.
         process: Name,
-        /// What the process does.
+        /// The unsupported use of the terminal.
         obstacle: Obstacle,
     },
-    /// A process has a namespace of its own.
+    /// A process is in a different namespace than the container's init.
     Namespace {
-        /// The process.
         process: Name,
-        /// The kind of namespace, for example `net`.
+        /// The namespace type, such as `net`.
         kind: String,
     },
-    /// The container has a mount that neither CRIU nor Dray can make again.
+    /// The container has a mount that neither CRIU nor Dray can recreate.
     Mount {
         /// The mount point.
         path: PathBuf,
-        /// The type of the file system.
+        /// The file system type.
         kind: String,
     },
-    /// The container has a mount over a path that the target's kernel doesn't have.
+    /// The container has a mount on a `/proc` or `/sys` path that doesn't exist on the target.
     NoSuchPath {
-        /// The path.
         path: PathBuf,
     },
-    /// A process runs a 32-bit program, and the target's kernel doesn't run such programs.
+    /// A process runs a 32-bit binary, which the target's kernel doesn't support.
     Bits32 {
-        /// The process.
         process: Name,
     },
-    /// The restored container would have more memory than its limit. A restore makes pages that processes share since a
-    /// fork for each of them.
+    /// The restored container would exceed its memory limit, because a restore duplicates pages that are
+    /// shared copy-on-write since a fork.
     OverLimit {
-        /// How many bytes of memory it would have.
+        /// Memory usage after the restore, in bytes.
         needed: u64,
-        /// Its limit in bytes.
+        /// The container's memory limit, in bytes.
         limit: u64,
     },
-    /// The target doesn't have enough of something.
+    /// The target node has too little of a resource.
     Room {
-        /// What the target doesn't have enough of.
         of: Resource,
-        /// How many bytes are needed.
+        /// Bytes required.
         needed: u64,
-        /// How many bytes are available.
+        /// Bytes available on the target.
         available: u64,
     },
-    /// The source has no room for the checkpoint.
+    /// The source node's run directory has too little free space for the checkpoint.
     NoRoomHere {
-        /// How many bytes are needed.
+        /// Bytes required.
         needed: u64,
-        /// How many bytes are available.
+        /// Bytes available on the source.
         available: u64,
     },
-    /// The target's CRIU is older than the source's, and may not understand its images.
+    /// The target's CRIU is older than the source's and may be unable to read the checkpoint images.
     OlderCriu {
-        /// The version on the source.
+        /// CRIU version on the source.
         source: String,
-        /// The version on the target.
+        /// CRIU version on the target.
         target: String,
     },
 }
 
-/// What a target may not have enough of.
+/// A resource that a migration needs on the target node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Resource {
-    /// Memory for the pages of the processes.
+    /// Memory for the container's processes.
     Memory,
     /// Disk space for the files that the container has written.
     Disk,
     /// Reserved huge pages.
     HugePages,
-    /// Room in the agent's run directory for the checkpoint.
+    /// Space for the checkpoint in the agent's run directory.
     RunDirectory,
 }
 
@@ -232,14 +211,14 @@ impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Memory => "memory",
-            Self::Disk => "disk",
+            Self::Disk => "disk space",
             Self::HugePages => "huge pages",
-            Self::RunDirectory => "the agent's run directory",
+            Self::RunDirectory => "space in the agent's run directory",
         })
     }
 }
 
-/// The fact, and after a colon the advice.
+/// Formats the blocker as `<problem>: <remedy>`.
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.fact(), self.advice())
@@ -247,8 +226,8 @@ impl fmt::Display for Blocker {
 }
 
 impl Blocker {
-    /// Whether a later look has found the same obstacle. The number of waiting connections and the amount of memory may
-    /// have changed.
+    /// Returns whether `later`, from a subsequent scan, is the same blocker. Ignores changes in the number of
+    /// pending connections and in memory usage.
     pub(super) fn is_still(&self, later: &Blocker) -> bool {
         match (self, later) {
             (
@@ -260,7 +239,7 @@ impl Blocker {
         }
     }
 
-    /// What is in the way.
+    /// Describes the problem that blocks the migration.
     #[must_use]
     pub fn fact(&self) -> String {
         match self {
@@ -268,21 +247,21 @@ impl Blocker {
                 format!("in container {container}, {}", blocker.fact())
             }
             Self::OpenTwice { path } => {
-                format!("two containers have {} open, which is a pipe or a deleted file", path.display())
+                format!("two containers share the open pipe or deleted file {}", path.display())
             }
-            Self::Mount { path, kind } => format!("{} is a mount of type {kind}", path.display()),
+            Self::Mount { path, kind } => format!("the mount at {} has unsupported type {kind}", path.display()),
             Self::NoSuchPath { path } => {
                 format!(
-                    "the container has a mount at {}, which the target's kernel doesn't have",
+                    "the container has a mount at {}, a path that the target's kernel does not provide",
                     path.display()
                 )
             }
             Self::Room { of, needed, available } => {
-                format!("it needs {needed} bytes of {of} on the target, which has {available}")
+                format!("the task needs {needed} bytes of {of} on the target, but only {available} are available")
             }
             Self::NoRoomHere { needed, available } => {
                 format!(
-                    "its checkpoint takes {needed} bytes of the agent's run directory here, which has {available}"
+                    "the checkpoint needs {needed} bytes in the source agent's run directory, but only {available} are available"
                 )
             }
             Self::OlderCriu { source, target } => {
@@ -290,8 +269,8 @@ impl Blocker {
             }
             Self::OverLimit { needed, limit } => {
                 format!(
-                    "it would have {needed} bytes of memory, over its limit of {limit}: pages that its processes \
-                     share since a fork are made for each of them"
+                    "the restored container would use {needed} bytes of memory, exceeding its limit of {limit} bytes, \
+                    because pages shared since a fork are duplicated for each process"
                 )
             }
             Self::Process { .. }
@@ -312,45 +291,46 @@ impl Blocker {
         }
     }
 
-    /// What is in the way in one process. Empty for obstacles that aren't about a process.
+    /// Describes the problem for a blocker that concerns one process. Returns an empty string for other
+    /// blockers.
     fn fact_of_process(&self) -> String {
         match self {
             Self::Process { process, condition } => format!("{process} {condition}"),
-            Self::Descriptor { process, fd, object } => format!("{process} uses {object} (descriptor {fd})"),
-            Self::Mapped { process, object } => format!("{process} has {object} mapped"),
+            Self::Descriptor { process, fd, object } => format!("{process} uses {object} (fd {fd})"),
+            Self::Mapped { process, object } => format!("{process} has {object} mapped into memory"),
             Self::OutsideFile { process, fd, path } => {
                 let path = path.display();
-                format!("{process} has {path} open (descriptor {fd}), which is outside of the container")
+                format!("{process} has {path} open (fd {fd}), which is outside the container")
             }
             Self::Deleted { process, path, bytes, limit_bytes } => format!(
-                "{process} uses the deleted file {} of {bytes} bytes, a ghost over the limit of {limit_bytes}",
+                "{process} uses the deleted file {} of {bytes} bytes, which exceeds the {limit_bytes}-byte limit for deleted files",
                 path.display()
             ),
-            Self::Zombies { command } => format!("{command:?} and the leader of its session are zombies"),
+            Self::Zombies { command } => format!("process {command:?} and its session leader are both zombies"),
             Self::Replaced { process, path } => {
-                format!("{process} still has an earlier version of {} open", path.display())
+                format!("{process} still has {} open, which was replaced or deleted on the host", path.display())
             }
             Self::OutsidePeer { process, fd, address } => {
-                let address = address.as_deref().unwrap_or("without an address");
+                let address = address.as_deref().unwrap_or("unnamed");
                 format!(
-                    "{process} has a Unix socket (descriptor {fd}, {address}) whose other end is outside of the container"
+                    "{process} has a Unix socket (fd {fd}, {address}) whose peer is outside the container"
                 )
             }
             Self::NotAccepted { process, address, connections } => {
-                format!("{process} doesn't accept the {connections} connections that wait at {address}")
+                format!("{process} is not accepting {connections} pending connections on {address}")
             }
             Self::Locked { process, path, by } => {
                 let path = path.display();
-                format!("{process} has {path} open, which process {by} of the node has locked")
+                format!("{process} has {path} open, which is locked by host process {by}")
             }
-            Self::Traced { process, by } => format!("{process} is being traced by process {by} of the node"),
+            Self::Traced { process, by } => format!("{process} is being traced by host process {by}"),
             Self::Entered { process } => {
-                format!("{process} was started in the container from outside (exec)")
+                format!("{process} was started from outside the container (exec)")
             }
-            Self::Namespace { process, kind } => format!("{process} has a {kind} namespace of its own"),
+            Self::Namespace { process, kind } => format!("{process} has its own {kind} namespace"),
             Self::Terminal { process, obstacle } => format!("{process} {obstacle}"),
             Self::Bits32 { process } => {
-                format!("{process} is a 32-bit program, which the target's kernel doesn't run")
+                format!("{process} is a 32-bit binary, which the target's kernel does not support")
             }
             Self::InContainer { .. }
             | Self::OpenTwice { .. }
@@ -363,32 +343,32 @@ impl Blocker {
         }
     }
 
-    /// What the user can do about it.
+    /// Tells the user how to resolve the blocker.
     #[must_use]
     pub fn advice(&self) -> &'static str {
         match self {
             Self::Descriptor { object, .. } | Self::Mapped { object, .. } => object.advice(),
             Self::Process { condition, .. } => condition.advice(),
             Self::InContainer { blocker, .. } => blocker.advice(),
-            Self::OpenTwice { .. } => "let them talk over TCP, or through files with names",
-            Self::OutsideFile { .. } => "start the container again without it",
-            Self::Zombies { .. } => "start the program under an init that reaps orphans, such as tini",
-            Self::Replaced { .. } => "let the program open the file again, or restart it",
-            Self::Deleted { .. } => "let the program close it, or keep it under a name",
-            Self::OutsidePeer { .. } => "close that connection, or talk over TCP",
-            Self::NotAccepted { .. } => "let the program accept them, or stop listening",
-            Self::Locked { .. } => "end that process, or have it unlock the file",
+            Self::OpenTwice { .. } => "have the containers communicate over TCP or through regular files",
+            Self::OutsideFile { .. } => "restart the container without that file",
+            Self::Zombies { .. } => "run the application under an init that reaps orphans, such as tini",
+            Self::Replaced { .. } => "have the application reopen the file, or restart the application",
+            Self::Deleted { .. } => "have the application close the file, or avoid deleting it while it is in use",
+            Self::OutsidePeer { .. } => "close the connection, or use TCP instead",
+            Self::NotAccepted { .. } => "have the application accept the connections or close the listener",
+            Self::Locked { .. } => "stop the host process, or have it release the lock",
             Self::Traced { .. } => "detach the debugger",
-            Self::Entered { .. } => "wait for it or end it",
-            Self::Namespace { .. } => "run the program without its own sandbox",
+            Self::Entered { .. } => "wait for the process to exit, or kill it",
+            Self::Namespace { .. } => "disable the application's own sandbox",
             Self::Terminal { obstacle, .. } => obstacle.advice(),
             Self::Bits32 { .. } => "choose another target, or run a 64-bit build",
-            Self::Mount { .. } => "unmount it, or let the program write to a directory",
+            Self::Mount { .. } => "unmount it, or have the application write to a regular directory",
             Self::NoSuchPath { .. } => "choose a target with the same kernel configuration and cgroup layout",
-            Self::OverLimit { .. } => "give it a higher limit of memory, or fewer processes",
-            Self::Room { .. } => "choose another target, or make room there",
-            Self::NoRoomHere { .. } => "make room there, or give the agent a larger run_dir",
-            Self::OlderCriu { .. } => "run deploy/setup-host.sh on the target",
+            Self::OverLimit { .. } => "raise the memory limit, or run fewer processes",
+            Self::Room { .. } => "choose another target, or free up capacity on this one",
+            Self::NoRoomHere { .. } => "free up space there, or configure a larger run_dir for the agent",
+            Self::OlderCriu { .. } => "upgrade CRIU by running deploy/setup-host.sh on the target",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What preflight adds for a task with several containers.
+//! Additional preflight checks for multi-container tasks.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,7 @@ use super::{PreflightError, diag};
 use checkpoint_process::freezer::{Freezer, FreezerError};
 
 impl Report {
-    /// Adds what was found out about one container to the report of its task.
+    /// Merges the report for one container into the report for its task.
     pub fn add(&mut self, container: &str, other: Report) {
         let named =
             |blocker| Blocker::InContainer { container: container.to_owned(), blocker: Box::new(blocker) };
@@ -25,10 +25,11 @@ impl Report {
     }
 }
 
-/// Finds a pipe or a deleted file that two containers have open. No CRIU would notice, because each sees one container only.
+/// Finds a pipe or deleted file that is open in two containers. CRIU can't detect this, because each CRIU
+/// process sees only one container.
 ///
 /// # Errors
-/// When the processes of a container can't be listed.
+/// Fails if a container's processes can't be listed.
 pub fn open_twice<'a>(
     containers: impl Iterator<Item = &'a Freezer>,
 ) -> Result<Option<Blocker>, FreezerError> {
@@ -43,10 +44,11 @@ pub fn open_twice<'a>(
     Ok(None)
 }
 
-/// Whether a Unix socket connects two containers, which share the network of `init`. Such a connection may be gone in a moment.
+/// Returns whether a Unix socket connects two of the containers, which all share the network namespace of
+/// `init`. Such a connection may be short-lived.
 ///
 /// # Errors
-/// When the processes or the sockets can't be listed.
+/// Fails if the processes or sockets can't be listed.
 pub fn are_connected<'a>(
     init: i32,
     containers: impl Iterator<Item = &'a Freezer>,
@@ -69,7 +71,8 @@ fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
 }
 
-/// The open files of a process whose contents go into CRIU's images, each with its device and inode.
+/// Returns the device, inode and path of each open file whose contents CRIU stores in its images: pipes and
+/// deleted files.
 fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
     descriptors(pid).filter_map(|fd| {
         let is_copied =

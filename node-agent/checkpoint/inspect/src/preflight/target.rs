@@ -1,4 +1,5 @@
-//! Compares what a container needs with what a target has. The source says the one, the target the other.
+//! Compares a container's requirements, reported by the source node, with the resources available on the
+//! target node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,52 +11,53 @@ use serde::{Deserialize, Serialize};
 
 use super::report::{Blocker, Name, Report, Resource};
 
-/// A file that exists only if an x86-64 kernel runs 32-bit programs (its documentation of sysctl/abi).
+/// A sysctl that exists only if the x86-64 kernel supports 32-bit binaries (see the kernel's sysctl/abi
+/// documentation).
 const RUNS_32_BIT: &str = "/proc/sys/abi/vsyscall32";
 
-/// What a container needs of a target.
+/// The resources and kernel features that a container requires on a target node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Needs {
-    /// The paths in `/proc` and `/sys` over which the container has something mounted.
+    /// The container's mount points under `/proc` and `/sys`, which must exist on the target.
     pub paths: BTreeSet<PathBuf>,
-    /// How many bytes of memory its processes need.
+    /// Memory required by the container's processes.
     pub memory_bytes: u64,
-    /// How many of these bytes are in huge pages.
+    /// Memory required in huge pages.
     pub huge_bytes: u64,
-    /// A process that runs a 32-bit program, if there is one.
+    /// A process that runs a 32-bit binary, if any.
     pub bits32: Option<Name>,
-    /// How many bytes of disk space its files need.
+    /// Disk space required for the container's files.
     pub disk_bytes: u64,
-    /// How many bytes the checkpoint takes in the run directory.
+    /// Space that the checkpoint occupies in the agent's run directory.
     pub checkpoint_bytes: u64,
-    /// The version of the source's CRIU.
+    /// CRIU version on the source.
     pub criu: String,
-    /// Where the user ids of containers begin on the source.
+    /// First host UID of the range that the source allocates to containers.
     pub first_id: u32,
 }
 
-/// What a target has.
+/// The resources and kernel features available on a target node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Offer {
-    /// Those of the needed paths that the target doesn't have.
+    /// The required paths that don't exist on the target.
     pub absent: BTreeSet<PathBuf>,
-    /// How many bytes of memory are available without swapping.
+    /// Memory available without swapping.
     pub memory_bytes: u64,
-    /// How many bytes of huge pages are free.
+    /// Free memory in huge pages.
     pub huge_bytes: u64,
-    /// Whether the kernel runs 32-bit programs.
+    /// Whether the kernel supports 32-bit binaries.
     pub bits32: bool,
-    /// How many bytes of disk space are free where containers write.
+    /// Free disk space on the file system that containers write to.
     pub disk_bytes: u64,
-    /// How many bytes are free in the run directory.
+    /// Free space in the agent's run directory.
     pub checkpoint_bytes: u64,
 }
 
 impl Needs {
-    /// What an inspected container needs. `mounts` are the same as for [`super::inspect`], and `disk_bytes` is the size of
-    /// the container's own files. The caller sets the size of the checkpoint.
+    /// Derives a container's requirements from its preflight report. `mounts` is as for [`super::inspect`],
+    /// and `disk_bytes` is the size of the container's own files. The caller fills in the checkpoint size.
     #[must_use]
     pub fn of(report: &Report, mounts: &[PathBuf], disk_bytes: u64, criu: &str) -> Self {
         let of_kernel = |path: &&PathBuf| path.starts_with("/proc") || path.starts_with("/sys");
@@ -71,7 +73,8 @@ impl Needs {
         }
     }
 
-    /// The obstacles that are due to the target. The caller compares the versions of CRIU.
+    /// Returns a blocker for each requirement that the target doesn't meet. The caller compares CRIU versions
+    /// separately.
     #[must_use]
     pub fn unmet(&self, offer: &Offer) -> Vec<Blocker> {
         let paths = self.paths.intersection(&offer.absent).cloned();
@@ -94,11 +97,11 @@ impl Needs {
 }
 
 impl Offer {
-    /// What this machine has of what is needed. `disk` is the directory in which containers write. The caller knows how
-    /// much room its run directory has, and passes it as `checkpoint_bytes`.
+    /// Measures this node's available resources for `needs`. `disk` is the directory that containers write
+    /// to, and `checkpoint_bytes` is the free space in the run directory.
     ///
     /// # Errors
-    /// When the kernel's figures can't be read.
+    /// Fails if the memory or file system statistics can't be read.
     pub fn here(needs: &Needs, disk: &Path, checkpoint_bytes: u64) -> io::Result<Self> {
         let memory = fs::read_to_string("/proc/meminfo")?;
         let huge_page = kibibytes(&memory, "Hugepagesize:");
@@ -113,7 +116,8 @@ impl Offer {
     }
 }
 
-/// Whether a path exists in `/proc` or `/sys`. The source chooses the path, and must learn nothing about other files of this node.
+/// Returns whether `path` exists under `/proc` or `/sys`. The source node chooses the path, so it must not be
+/// able to probe other files on this node.
 fn kernel_has(path: &Path) -> bool {
     (path.starts_with("/proc") || path.starts_with("/sys"))
         && path.components().all(|part| part != Component::ParentDir)
@@ -121,17 +125,17 @@ fn kernel_has(path: &Path) -> bool {
             .is_ok()
 }
 
-/// How many bytes can still be written to the file system of a directory.
+/// Returns the free space, in bytes, of the file system that contains `dir`.
 ///
 /// # Errors
-/// When the file system doesn't tell.
+/// Fails if statvfs(3) fails.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     let stat = statvfs(dir)?;
     // A tmpfs without a limit reports zero blocks.
     Ok(if stat.f_blocks == 0 { u64::MAX } else { stat.f_bavail.saturating_mul(stat.f_frsize) })
 }
 
-/// The value in bytes of a line of `/proc/meminfo`, or of another file of that format.
+/// Parses a kB value from text in the format of `/proc/meminfo` and returns it in bytes.
 pub(super) fn kibibytes(text: &str, key: &str) -> u64 {
     number(text, key).saturating_mul(1024)
 }
@@ -187,14 +191,14 @@ mod tests {
         check(
             &needs(),
             &Offer { memory_bytes: 99, ..offer() },
-            &["100 bytes of memory on the target, which has 99"],
+            &["100 bytes of memory on the target, but only 99 are available"],
         );
         check(&needs(), &Offer { disk_bytes: 0, ..offer() }, &["of disk"]);
-        check(&needs(), &Offer { checkpoint_bytes: 19, ..offer() }, &["of the agent's run directory on the"]);
+        check(&needs(), &Offer { checkpoint_bytes: 19, ..offer() }, &["in the agent's run directory on the"]);
         check(&Needs { huge_bytes: 2 << 20, ..needs() }, &offer(), &["of huge pages"]);
         let bits32 = Some(Name { pid: 7, command: "old".into() });
         let old = Needs { bits32, ..needs() };
-        check(&old, &offer(), &["process 7 (old) is a 32-bit program"]);
+        check(&old, &offer(), &["process 7 (old) is a 32-bit binary"]);
         check(&old, &Offer { bits32: true, ..offer() }, &[]);
     }
 

@@ -1,5 +1,5 @@
-//! Finds zombies that CRIU 4.2 can't handle. It refuses one that still has threads. And its restore waits for ever if a zombie's
-//! session leader is another zombie.
+//! Detects zombies that CRIU 4.2 can't handle. CRIU refuses to dump a zombie that still has threads, and its
+//! restore hangs forever if a zombie's session leader is also a zombie.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,16 @@ use procfs::process::Process;
 use super::facts;
 use super::report::{Blocker, Condition};
 
-/// Finds a process whose main thread is a zombie while other threads live. Most of `/proc/PID` is empty or unreadable then, so
-/// this comes before all other inspection.
+/// Finds a process whose main thread is a zombie while other threads are alive. Most of `/proc/PID` is empty
+/// or unreadable for such a process, so this check must run before all others.
 pub fn with_threads(pids: &[i32]) -> Option<Blocker> {
     let mut stats = pids.iter().filter_map(|pid| Process::new(*pid).ok()?.stat().ok());
     let found = stats.find(|stat| stat.state == 'Z' && stat.num_threads > 1)?;
     Some(Blocker::Process { process: facts::name(found.pid), condition: Condition::MainThreadExited })
 }
 
-/// Looks at the children of the living processes, because a cgroup lists no zombies.
+/// Finds a zombie whose session leader is also a zombie. Searches the children of live processes, because
+/// cgroups don't list zombies.
 pub(super) fn unrestorable(living: impl Iterator<Item = i32>) -> Option<Blocker> {
     let threads = living.filter_map(|pid| Process::new(pid).ok()?.tasks().ok()).flatten().flatten();
     let children = threads.flat_map(|thread| thread.children().unwrap_or_default());

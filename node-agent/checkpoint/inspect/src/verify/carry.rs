@@ -1,6 +1,7 @@
-//! Gives a restored container back, from outside, what CRIU has lost.
+//! Reapplies state that CRIU loses to a restored container, from outside the container.
 //!
-//! A failure here decides nothing. The comparison afterwards finds what is still missing, and names the failure as the reason.
+//! A failure to reapply a fact isn't fatal by itself. The subsequent comparison detects what is still missing
+//! and reports the failure as the cause.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,24 +30,25 @@ use super::{Row, ipc, multicast, options, timers};
 use checkpoint_process::inject::visit;
 use checkpoint_process::sys::sched;
 
-/// The first failure for each row and subject.
+/// The first error from reapplying state, per category and subject.
 pub(super) type Failures = BTreeMap<(Row, Subject), io::Error>;
 
-/// The capabilities that reaching into the container needs. Without the others, the kernel refuses what only the node's root
-/// may do, such as raising a limit or loading a module.
+/// The capabilities needed to modify the container's processes. All others are dropped, so that the kernel
+/// refuses operations reserved for the host's root, such as raising a limit or loading a module.
 const NEEDED: CapabilitySet = CapabilitySet::SYS_PTRACE
     .union(CapabilitySet::SYS_NICE)
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::CHOWN)
     .union(CapabilitySet::FOWNER);
 
-/// The types of the file systems of sockets and of pipes (statfs(2)).
+/// File system magic numbers of sockfs and pipefs (statfs(2)).
 const NAMELESS: [i64; 2] = [0x534f_434b, 0x5049_5045];
 
 /// The size of an inotify event without a name.
 const EVENT_BYTES: u64 = 16;
 
-/// Lowers the limits in a snapshot to those of this process, which no container of this node gets beyond.
+/// Caps the resource limits in a snapshot at this process's hard limits, which no container on this node may
+/// exceed.
 pub(super) fn within_own_limits(mut had: Snapshot) -> Snapshot {
     for fact in had.take(Row::Limits).facts(Row::Limits) {
         let own = resource(&fact).and_then(|resource| sched::limit(0, resource, None));
@@ -57,9 +59,10 @@ pub(super) fn within_own_limits(mut had: Snapshot) -> Snapshot {
     had
 }
 
-/// Has each process take the personality again that `setarch` has given it. Call this at `post-restore`.
+/// Makes each process restore the personality that `setarch` gave it. Call this in CRIU's `post-restore`
+/// hook.
 pub(super) fn personalities(had: &Snapshot, container: &Container) -> io::Result<()> {
-    /// `PER_LINUX32` and `UNAME26`. The seccomp filter allows no more.
+    /// `PER_LINUX32` and `UNAME26`, the only personality bits that the seccomp filter allows.
     const ALLOWED: u64 = 0x2_0008;
     for fact in had.facts(Row::Scheduling).filter(|fact| fact.name == "personality") {
         let wanted = u64::from_str_radix(fact.value, 16).map_err(|_| fact.malformed())? & ALLOWED;
@@ -104,14 +107,16 @@ pub(super) fn give_back(had: &Snapshot, container: &Container, scratch: &Path) -
             options::give_back(reach.descriptor(fact.subject)?.as_fd(), fact)
         });
         each(Row::Multicast, &mut |fact| multicast::give_back(reach.descriptor(fact.subject)?.as_fd(), fact));
-        // CRIU has caused events of its own. Several descriptors may lead to one queue, so all are emptied first.
+        // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so drain all
+        // before overflowing any.
         each(Row::UnreadEvents, &mut |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
         each(Row::UnreadEvents, &mut |fact| overflow(&container.fetch(fact.subject)?.into(), scratch));
         Ok(failures)
     })
 }
 
-/// Finds the subjects of facts. Facts of one subject come in a row, so the last one is remembered.
+/// Resolves the subjects of facts to descriptors and threads. Caches the last descriptor, because facts about
+/// one subject are consecutive.
 struct Reach<'a> {
     container: &'a Container,
     open: Option<(Subject, OwnedFd)>,
@@ -125,7 +130,7 @@ impl Reach<'_> {
         Ok(&self.open.insert(open).1)
     }
 
-    /// This machine's number for a thread or process.
+    /// Returns the host TID of a thread or process.
     fn thread(&mut self, subject: Subject) -> io::Result<i32> {
         let pid = self.container.pid_of(subject)?;
         let Subject::Thread(process, thread) = subject else { return Ok(pid) };
@@ -134,7 +139,7 @@ impl Reach<'_> {
                 self.threads.insert(Fields::of(&ProcDir::of(tid)?.read("status")?).innermost("NSpid"), tid);
             }
         }
-        self.threads.get(&thread).copied().ok_or_else(|| io::Error::other("the thread is missing"))
+        self.threads.get(&thread).copied().ok_or_else(|| io::Error::other("thread not found"))
     }
 }
 
@@ -142,7 +147,8 @@ fn resource(fact: &Fact<'_>) -> io::Result<u32> {
     (0..).zip(LIMITS).find(|limit| limit.1 == fact.name).map(|limit| limit.0).ok_or_else(|| fact.malformed())
 }
 
-/// If a hard limit is above this node's, CRIU sets neither it nor the soft one.
+/// Reapplies a resource limit. CRIU sets neither the soft nor the hard limit if the hard limit exceeds this
+/// node's.
 fn limit(pid: i32, fact: &Fact<'_>) -> io::Result<()> {
     sched::limit(pid, resource(fact)?, Some(fact.numbers()?)).map(drop)
 }
@@ -164,7 +170,8 @@ fn tune(tid: i32, fact: &Fact<'_>) -> io::Result<()> {
     }
 }
 
-/// CRIU's sockets belong to root. Only sockets of the same owner can share a port (`SO_REUSEPORT`).
+/// Restores the owner and mode of a socket or pipe. CRIU creates sockets as root, and only sockets with the
+/// same owner can share a port (`SO_REUSEPORT`).
 fn own_as_before(fd: &OwnedFd, fact: &Fact<'_>, container: &Container) -> io::Result<()> {
     if !NAMELESS.contains(&fstatfs(fd)?.f_type) {
         return Ok(());
@@ -174,7 +181,7 @@ fn own_as_before(fd: &OwnedFd, fact: &Fact<'_>, container: &Container) -> io::Re
     Ok(fchmod(fd, Mode::from_raw_mode(mode & 0o777))?)
 }
 
-/// Makes a link again that the program has made in `/dev`, as entry points do for `/dev/log`.
+/// Recreates a symlink that the application created in `/dev`, as entrypoints do for `/dev/log`.
 fn link_in_dev(init: i32, fact: &Fact<'_>) -> io::Result<()> {
     let name = fact.name.strip_prefix("/dev/").filter(|name| !name.contains('/'));
     let Some((name, target)) = name.zip(fact.value.strip_prefix(LINK)) else { return Ok(()) };
@@ -190,9 +197,11 @@ fn link_in_dev(init: i32, fact: &Fact<'_>) -> io::Result<()> {
     Ok(chownat(&dev, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-/// Leaves `ECONNRESET` in a closed TCP socket. Without its error, a broken connection looks complete, and a refused one made.
+/// Sets `ECONNRESET` as the pending error of a closed TCP socket. Without an error, a broken connection would
+/// look cleanly closed and a refused one would look established.
 ///
-/// The kernel does that when a connection is given up that was still being made. Nobody listens at port 0.
+/// The kernel sets this error when a connection attempt is aborted, so this function connects to port 0,
+/// where nothing listens, and disconnects.
 fn reset(socket: &OwnedFd) -> io::Result<()> {
     let mut nobody = SocketAddr::try_from(getsockname(socket)?)?;
     nobody.set_port(0);
@@ -205,9 +214,11 @@ fn reset(socket: &OwnedFd) -> io::Result<()> {
     Ok(connect_unspec(socket).and(fcntl_setfl(socket, flags))?)
 }
 
-/// Leaves one event in an inotify queue: `IN_Q_OVERFLOW`, which tells a program that it has missed some (inotify(7)).
+/// Leaves a single `IN_Q_OVERFLOW` event in an inotify queue, which tells the application that it missed
+/// events (inotify(7)).
 ///
-/// Nobody can write an event. So this fills the queue until it overflows, and reads all that came before.
+/// Events can't be injected, so this function fills the queue until it overflows and then drains all earlier
+/// events.
 fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     if ioctl_fionread(queue)? > 0 {
         return Ok(());
@@ -219,7 +230,7 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     let watch = inotify::add_watch(queue, &path, inotify::WatchFlags::ACCESS | inotify::WatchFlags::MODIFY);
     fs::remove_file(&path)?;
     let watch = watch?;
-    // The kernel makes one event of two equal ones, so writing and reading take turns.
+    // The kernel coalesces identical consecutive events, so alternate between writes and reads.
     let filled =
         (0..=room / 2).try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
     inotify::remove_watch(queue, watch)?;

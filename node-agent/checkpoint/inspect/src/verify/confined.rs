@@ -1,7 +1,8 @@
-//! Checks that restored processes are within what this node grants to their container. No word of the source counts here.
+//! Checks that restored processes stay within the container's security context on this node. Nothing from the
+//! source is trusted.
 //!
-//! [`crate::guard`] has checked CRIU's images. This asks the kernel what CRIU has made of them, so that a forged image gains nothing
-//! if the guard and CRIU read it differently.
+//! [`crate::guard`] has already validated the CRIU images. This module queries the kernel for what CRIU
+//! actually restored, so that a forged image gains nothing if the validator and CRIU parse it differently.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,12 +13,12 @@ use super::snapshot::Snapshot;
 use crate::guard::Grant;
 use crate::spec::MountSource;
 
-/// The namespaces that all processes of a container share with each other, and none with the node.
+/// Namespaces that all processes of a container must share with each other, and never with the host.
 const NAMESPACES: [&str; 7] = ["ns/user", "ns/mnt", "ns/pid", "ns/net", "ns/ipc", "ns/uts", "ns/cgroup"];
 
 const CAPABILITY_SETS: [&str; 5] = ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"];
 
-/// Says what the container has beyond its grant, if it has anything.
+/// Describes the first way in which the container exceeds its security context, if any.
 pub(super) fn excess(
     container: &Container,
     grant: &Grant,
@@ -26,13 +27,13 @@ pub(super) fn excess(
     let init = ProcDir::of(container.init)?;
     let (own, ours) = (namespaces(&init)?, namespaces(&ProcDir::of(std::process::id().cast_signed())?)?);
     if let Some(shared) = own.iter().find(|namespace| ours.contains(namespace)) {
-        return Ok(Some(format!("it is in the node's namespace {shared}")));
+        return Ok(Some(format!("the container is in the host namespace {shared}")));
     }
     if [&container.users, &container.groups]
         .iter()
         .any(|map| map.0.iter().any(|range| !grant.ids.contains(range)))
     {
-        return Ok(Some("it has ids of others".to_owned()));
+        return Ok(Some("the container maps user or group IDs that are not allocated to it".to_owned()));
     }
     let of_process = |process: &Process, _: &mut Snapshot| {
         let found = of_process(&ProcDir::of(process.pid)?, &own, grant)?;
@@ -49,7 +50,7 @@ fn namespaces(dir: &ProcDir) -> io::Result<Vec<String>> {
 
 fn of_process(dir: &ProcDir, containers: &[String], grant: &Grant) -> io::Result<Option<&'static str>> {
     if namespaces(dir)? != containers {
-        return Ok(Some("is outside of the container's namespaces"));
+        return Ok(Some("is outside the container's namespaces"));
     }
     let threads = dir.below("task")?.numbers()?.into_iter();
     let found = threads.map(|tid| Ok(of_thread(&Fields::of(&ProcDir::of(tid)?.read("status")?), grant)));
@@ -61,23 +62,23 @@ fn of_thread(status: &Fields<'_>, grant: &Grant) -> Option<&'static str> {
     let mut ids =
         ["Uid", "Gid", "Groups"].into_iter().flat_map(|name| status.get(name).split_ascii_whitespace());
     if !ids.all(|id| id.parse().is_ok_and(is_granted)) {
-        Some("has a user or group of the node")
+        Some("has a user or group ID outside the container's range")
     } else if !CAPABILITY_SETS
         .iter()
         .all(|set| status.bits(set).is_ok_and(|bits| bits & !grant.capabilities == 0))
     {
-        Some("has capabilities that the container wasn't given")
+        Some("has capabilities that the container was not granted")
     } else if grant.no_new_privileges && status.get("NoNewPrivs") != "1" {
-        Some("may gain privileges")
+        Some("can gain privileges (no_new_privs is not set)")
     } else if (status.innermost("Seccomp_filters") as usize) < grant.filters.len() {
-        Some("lacks a seccomp filter")
+        Some("is missing a seccomp filter")
     } else {
         None
     }
 }
 
 fn of_mounts(mountinfo: &str, grant: &Grant, given: &[MountSource]) -> Option<String> {
-    // Of several mounts at one place, the last is on top.
+    // If several mounts share a mount point, the last one is on top.
     let mounted: BTreeMap<String, &str> =
         mounts(mountinfo).map(|(point, options)| (unescaped(point), options)).collect();
     let options = |path: &Path| path.to_str().and_then(|path| mounted.get(path));
@@ -92,12 +93,12 @@ fn of_mounts(mountinfo: &str, grant: &Grant, given: &[MountSource]) -> Option<St
         grant.read_only_paths.iter().map(Path::new).chain(grant.read_only_root.then_some(root));
     let writable = read_only.find(|path| !options(path).is_some_and(|options| options.starts_with("ro")));
     let visible = grant.masked_paths.iter().find(|path| options(path).is_none());
-    (unknown.map(|point| format!("it has a mount at {point:?}")))
-        .or_else(|| writable.map(|path| format!("it may write to {}", path.display())))
-        .or_else(|| visible.map(|path| format!("it sees {}", path.display())))
+    (unknown.map(|point| format!("the container has an unexpected mount at {point:?}")))
+        .or_else(|| writable.map(|path| format!("read-only path {} is writable", path.display())))
+        .or_else(|| visible.map(|path| format!("masked path {} is visible", path.display())))
 }
 
-/// The point and the options of each mount (proc_pid_mountinfo(5)).
+/// Returns the mount point and options of each mount (proc_pid_mountinfo(5)).
 pub(super) fn mounts(mountinfo: &str) -> impl Iterator<Item = (&str, &str)> {
     mountinfo
         .lines()
@@ -148,8 +149,8 @@ mod tests {
             of_mounts(&mountinfo, &grant(), &given).unwrap_or_default()
         };
         assert_eq!(check("/ rw, /my\\040data rw, /proc rw, /proc/sys ro, /proc/keys rw"), "");
-        assert_eq!(check("/node rw, /proc/sys ro, /proc/keys rw"), "it has a mount at \"/node\"");
-        assert_eq!(check("/proc/sys ro, /proc/sys rw, /proc/keys rw"), "it may write to /proc/sys");
-        assert_eq!(check("/proc/sys ro"), "it sees /proc/keys");
+        assert_eq!(check("/node rw, /proc/sys ro, /proc/keys rw"), "the container has an unexpected mount at \"/node\"");
+        assert_eq!(check("/proc/sys ro, /proc/sys rw, /proc/keys rw"), "read-only path /proc/sys is writable");
+        assert_eq!(check("/proc/sys ro"), "masked path /proc/keys is visible");
     }
 }

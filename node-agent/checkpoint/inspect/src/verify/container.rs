@@ -1,4 +1,5 @@
-//! A container that stands still, and how this machine's numbers for its processes and users become its own.
+//! Access to a frozen container through `/proc`, and translation between host and container PIDs, UIDs and
+//! GIDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -18,19 +19,21 @@ use checkpoint_memory::dirty::processes;
 use checkpoint_process::bounded::TEXT_BYTES_MAX;
 use checkpoint_process::freezer::Freezer;
 
-/// How many threads look at a container at most.
+/// Maximum number of threads that inspect a container in parallel.
 const LOOKING_THREADS_MAX: usize = 8;
 
-/// How long each part of a look may take. A container chooses how much there is to look at, and stands still meanwhile.
+/// Time limit for each phase of an inspection. The container controls how much there is to inspect and stays
+/// frozen throughout.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many bytes of a file in `/proc` are read at a time.
+/// Read buffer size for files in `/proc`.
 const READ_BYTES: usize = 4096;
 
-/// What the kernel shows for an id that the container doesn't have.
+/// The overflow ID that the kernel shows for a UID or GID that isn't mapped in the container.
 const NOBODY: u32 = 65534;
 
-/// Where a container is looked at. The source leaves out what it can't know for sure. The target leaves out nothing.
+/// The side of a migration on which a container is inspected. The source omits facts that it can't determine
+/// reliably; the target omits nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     Source,
@@ -40,9 +43,9 @@ pub(super) enum Side {
 /// A process of the container.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Process {
-    /// The process's number in the container.
+    /// PID inside the container.
     pub(super) id: u32,
-    /// The process's number on this machine.
+    /// Host PID.
     pub(super) pid: i32,
 }
 
@@ -50,7 +53,7 @@ pub(super) struct Process {
 pub(super) struct Container {
     pub(super) side: Side,
     pub(super) init: i32,
-    /// In the order of their numbers in the container.
+    /// Sorted by PID inside the container.
     pub(super) processes: Vec<Process>,
     ids_by_pid: BTreeMap<i32, u32>,
     pub(super) users: IdMap,
@@ -71,17 +74,18 @@ impl Container {
         })
     }
 
-    /// Whether the cgroup still has just these processes.
+    /// Returns whether the cgroup still contains exactly the recorded processes.
     pub(super) fn is_current(&self, freezer: &Freezer) -> bool {
         freezer.pids().is_ok_and(|pids| BTreeSet::from_iter(pids).iter().eq(self.ids_by_pid.keys()))
     }
 
-    /// The container's number for a process of this machine. Zero if the process isn't in the container, or has ended.
+    /// Translates a host PID to a container PID. Returns 0 if the process isn't in the container or has
+    /// exited.
     pub(super) fn id_of(&self, pid: i32) -> u32 {
         self.ids_by_pid.get(&pid).copied().unwrap_or(0)
     }
 
-    /// This machine's number for the process to which a subject belongs.
+    /// Returns the host PID of the process that a subject belongs to.
     pub(super) fn pid_of(&self, subject: Subject) -> io::Result<i32> {
         let (Subject::Process(id) | Subject::Thread(id, _) | Subject::Descriptor(id, _)) = subject else {
             return Ok(self.init);
@@ -89,10 +93,10 @@ impl Container {
         let found = self.processes.binary_search_by_key(&id, |process| process.id);
         found
             .map(|at| self.processes[at].pid)
-            .map_err(|_| io::Error::other(format!("process {id} is missing")))
+            .map_err(|_| io::Error::other(format!("process {id} not found")))
     }
 
-    /// A duplicate of a process's descriptor.
+    /// Duplicates a descriptor of a container process into this process.
     pub(super) fn fetch(&self, subject: Subject) -> io::Result<OwnedFd> {
         let Subject::Descriptor(_, fd) = subject else { return Err(io::ErrorKind::InvalidInput.into()) };
         Ok(pidfd_getfd(pidfd(self.pid_of(subject)?)?, fd, PidfdGetfdFlags::empty())?)
@@ -103,7 +107,8 @@ pub(super) fn pidfd(pid: i32) -> io::Result<OwnedFd> {
     Ok(pidfd_open(Pid::from_raw(pid).ok_or(rustix::io::Errno::SRCH)?, PidfdFlags::empty())?)
 }
 
-/// The ranges of a user namespace: the first id inside, the first id outside, and how many (user_namespaces(7)).
+/// The ID ranges of a user namespace, each as first ID inside, first ID outside and length
+/// (user_namespaces(7)).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct IdMap(pub(super) Vec<[u32; 3]>);
 
@@ -129,17 +134,18 @@ fn shift(id: u32, from: u32, to: u32, count: u32) -> Option<u32> {
     id.checked_sub(from).filter(|offset| *offset < count).map(|offset| to + offset)
 }
 
-/// An open directory below `/proc`. Looking up its path again for each file would take longer than reading the file.
+/// An open directory under `/proc`. Resolving its path again for each file would take longer than reading the
+/// file.
 pub(super) struct ProcDir {
     dir: OwnedFd,
     path: String,
 }
 
 impl ProcDir {
-    /// What [`ProcDir::link`] says of a deleted file.
+    /// The placeholder that [`ProcDir::link`] returns for a deleted file.
     pub(super) const DELETED: &str = "a deleted file";
 
-    /// The directory of a process or thread.
+    /// Opens the `/proc` directory of a process or thread.
     pub(super) fn of(pid: i32) -> io::Result<Self> {
         Self::open(format!("/proc/{pid}"))
     }
@@ -167,7 +173,8 @@ impl ProcDir {
             .unwrap_or_else(|odd| String::from_utf8_lossy(odd.as_bytes()).into_owned()))
     }
 
-    /// Where a link leads, in printable characters. CRIU may give a deleted file another name.
+    /// Returns a symlink's target as printable ASCII. Deleted files get a placeholder, because CRIU may
+    /// rename them.
     pub(super) fn link(&self, name: &str) -> io::Result<String> {
         let target =
             readlinkat(&self.dir, name, Vec::new()).map_err(|errno| failed(&self.path, name, errno))?;
@@ -176,7 +183,8 @@ impl ProcDir {
         Ok(if is_deleted { Self::DELETED.to_owned() } else { target.escape_ascii().to_string() })
     }
 
-    /// Like [`ProcDir::link`], for a mapped file. CRIU maps all hard links of a file by one name, such as all applets of busybox.
+    /// Like [`ProcDir::link`], but describes a file with several hard links by its size. CRIU maps all hard
+    /// links of a file, such as the busybox applets, under one name.
     pub(super) fn mapped(&self, name: &str) -> io::Result<String> {
         let (path, stat) = (self.link(name)?, self.stat(name)?);
         let has_others = stat.st_nlink > 1 && path != Self::DELETED;
@@ -187,7 +195,7 @@ impl ProcDir {
         statat(&self.dir, name, AtFlags::empty()).map_err(|errno| failed(&self.path, name, errno))
     }
 
-    /// The entries whose names are numbers.
+    /// Lists the directory entries that have numeric names.
     pub(super) fn numbers(&self) -> io::Result<Vec<i32>> {
         let mut numbers = Vec::new();
         for entry in Dir::read_from(&self.dir)? {
@@ -198,10 +206,10 @@ impl ProcDir {
 }
 
 fn failed(dir: &str, name: &str, errno: rustix::io::Errno) -> io::Error {
-    io::Error::new(errno.kind(), format!("read {dir}/{name}: {errno}"))
+    io::Error::new(errno.kind(), format!("failed to read {dir}/{name}: {errno}"))
 }
 
-/// The lines `Name: value` of a file such as `/proc/PID/status`.
+/// The `Name: value` lines of a file such as `/proc/PID/status`.
 pub(super) struct Fields<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> Fields<'a> {
@@ -209,23 +217,24 @@ impl<'a> Fields<'a> {
         Self(text.lines().filter_map(|line| line.split_once(':')).collect())
     }
 
-    /// A field's value. It is empty if the kernel has no such field.
+    /// Returns a field's value, or an empty string if the kernel doesn't provide the field.
     pub(super) fn get(&self, name: &str) -> &'a str {
         self.0.iter().find(|field| field.0 == name).map_or("", |field| field.1.trim())
     }
 
-    /// The last number of a field. In `NSpid` and its like, that is the number in the container.
+    /// Returns the last number in a field. For `NSpid` and similar fields, that is the ID inside the
+    /// container.
     pub(super) fn innermost(&self, name: &str) -> u32 {
         self.get(name).rsplit('\t').next().and_then(|last| last.parse().ok()).unwrap_or(0)
     }
 
     pub(super) fn bits(&self, name: &str) -> io::Result<u64> {
         u64::from_str_radix(self.get(name), 16)
-            .map_err(|_| io::Error::other(format!("the kernel tells no {name}")))
+            .map_err(|_| io::Error::other(format!("missing or invalid field {name} in the process status")))
     }
 }
 
-/// Looks at all items, with as many threads as help. Returns what `look` returns, in the order of the items.
+/// Runs `look` on all items in parallel and returns the results in item order.
 pub(super) fn look_at_each<T: Sync, R: Send>(
     items: &[T],
     into: &mut Snapshot,
@@ -234,7 +243,7 @@ pub(super) fn look_at_each<T: Sync, R: Send>(
     let (next, began) = (AtomicUsize::new(0), Instant::now());
     let look = |item, into: &mut Snapshot| match began.elapsed() < LOOK_TIMEOUT {
         true => look(item, into),
-        false => Err(io::Error::other(format!("it has more than can be looked at in {LOOK_TIMEOUT:?}"))),
+        false => Err(io::Error::other(format!("timed out after {LOOK_TIMEOUT:?}: the container has too much state to inspect"))),
     };
     let work = |into: &mut Snapshot| -> io::Result<BTreeMap<usize, R>> {
         let turns = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
@@ -245,7 +254,7 @@ pub(super) fn look_at_each<T: Sync, R: Send>(
         work(&mut part).map(|results| (results, part))
     };
     thread::scope(|scope| {
-        // Without a helper the look only takes longer.
+        // Ignore spawn failures: fewer threads only make the inspection slower.
         let helpers =
             (1..items.len().min(processors())).map(|_| thread::Builder::new().spawn_scoped(scope, help));
         let helpers: Vec<_> = helpers.flatten().collect();
@@ -265,14 +274,14 @@ fn processors() -> usize {
         .get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(LOOKING_THREADS_MAX))
 }
 
-/// Runs `work` on a thread that ends afterwards, so that `work` may change the thread's namespaces or capabilities.
+/// Runs `work` on a temporary thread, so that `work` may change the thread's namespaces or capabilities.
 pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         thread::Builder::new().spawn_scoped(scope, work)?.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
 
-/// Work that a thread does while CRIU does its own.
+/// A job that runs on a background thread, concurrently with CRIU.
 pub(super) struct Meanwhile<T>(io::Result<thread::JoinHandle<io::Result<T>>>);
 
 impl<T: Send + 'static> Meanwhile<T> {

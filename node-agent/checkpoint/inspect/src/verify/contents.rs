@@ -1,8 +1,9 @@
 //! Checksums of all memory of a frozen container, and of its deleted files and memfds, for `verify: contents`.
 //!
-//! The source computes them before CRIU has touched the processes, and they travel with the images. The target computes them
-//! from the restored processes, after the pager has filled in every page. So they cover the dirty page tracker, the transfer,
-//! CRIU and the pager alike. Files that have a name are checked with their tree or volume.
+//! The source computes the checksums before CRIU modifies the processes and sends them with the images. The
+//! target recomputes them from the restored processes once the pager has filled in every page. They therefore
+//! cover the dirty page tracker, the transfer, CRIU and the pager. Files that have a path are verified with
+//! their directory tree or volume instead.
 
 use crate::manifest::CONTENTS_FILE;
 use std::collections::BTreeSet;
@@ -30,7 +31,8 @@ const PAGEMAP_STEP_BYTES: u64 = 32 << 20;
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Contents {
     sums: Checksums,
-    /// Process, start and end of the mappings that belong to the source's kernel. CRIU may rewrite them on the target.
+    /// Container PID, start and end of each mapping owned by the source's kernel. CRIU may rewrite these
+    /// mappings on the target.
     skipped: Vec<(u32, u64, u64)>,
 }
 
@@ -43,20 +45,22 @@ struct Mapping<'a> {
     has_file: bool,
     name: &'a str,
     flags: &'a str,
-    /// Whether any of its pages is in memory or in swap. Runtimes reserve terabytes that have none.
+    /// Whether any page of the mapping is resident or swapped. Language runtimes reserve terabytes that have
+    /// no pages.
     is_populated: bool,
 }
 
-/// The state of one pass over a container.
+/// The state of one checksum pass over a container.
 struct Pass<'a> {
     side: Side,
     contents: &'a mut Contents,
-    /// Device, inode, offset and length of what has been read of nameless files. Many processes may share them.
+    /// Device, inode, offset and length of the ranges of unlinked files that were already read. Many
+    /// processes may share such a file.
     seen: BTreeSet<[u64; 4]>,
 }
 
 impl Contents {
-    /// Reads everything in a container whose threads are all stopped.
+    /// Computes the checksums of a container on the source. All of the container's threads must be stopped.
     pub(super) fn of_source(container: &Container) -> io::Result<Self> {
         Self::default().read(container)
     }
@@ -65,7 +69,7 @@ impl Contents {
         fs::write(images.join(CONTENTS_FILE), serde_json::to_vec(self)?)
     }
 
-    /// Compares a restored container with the checksums among its images, if there are any.
+    /// Verifies a restored container against the checksums in its image directory, if there are any.
     pub(super) fn verify(container: &Container, images: &Path) -> Result<(), VerifyError> {
         if !has_contents(images) {
             return Ok(());
@@ -86,7 +90,8 @@ impl Contents {
     }
 }
 
-/// Whether the restore of these images compares contents. The container must then have all its memory before `post-restore` ends.
+/// Returns whether the image directory includes content checksums. If so, all of the container's memory must
+/// be present before `post-restore` ends.
 #[must_use]
 pub fn has_contents(images: &Path) -> bool {
     images.join(CONTENTS_FILE).exists()
@@ -124,7 +129,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Shared memory is read through its file, because a process's page tables show only what that process has touched.
+    /// Checksums a shared mapping by reading its backing file, because a process's page tables show only the
+    /// pages that the process has touched.
     fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
         let Mapping { span, offset, .. } = *mapping;
         let Some(file) = self.open_nameless(&mapping.file_path(pid), offset, span.bytes())? else {
@@ -148,7 +154,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Opens a regular file that has no name, unless this part of it has been read already.
+    /// Opens `path` if it is an unlinked regular file and the given range hasn't been read yet.
     fn open_nameless(&mut self, path: &str, offset: u64, bytes: u64) -> io::Result<Option<File>> {
         let found = fs::metadata(path)?;
         let is_wanted = found.is_file() && found.nlink() == 0;
@@ -162,7 +168,8 @@ impl Mapping<'_> {
         format!("/proc/{pid}/map_files/{:x}-{:x}", self.span.start, self.span.end)
     }
 
-    /// The vDSO and its data, rings of aio(7), device memory, and pages that the kernel may drop at any time.
+    /// Returns whether the mapping is the vDSO or its data, an aio(7) ring, device memory, or memory that the
+    /// kernel may drop at any time.
     fn belongs_to_kernel(&self) -> bool {
         ["[vdso]", "[vvar", "[vsyscall]", "[uprobes]", "/[aio]"]
             .iter()
@@ -175,8 +182,9 @@ impl Mapping<'_> {
     }
 }
 
-/// Adds the pages of a private mapping that show data of its file. Reading the holes of a memfd or tmpfs file would allocate them,
-/// which can exceed the task's memory limit. A mapping may also reach terabytes beyond the end of its file.
+/// Adds the pages of a private file mapping that are backed by file data. Reading the holes of a memfd or
+/// tmpfs file would allocate them, which can exceed the task's memory limit. A mapping may also extend
+/// terabytes past the end of its file.
 fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
     let (span, offset, path) = (mapping.span, mapping.offset, mapping.file_path(pid));
     if !fs::metadata(&path)?.is_file() {

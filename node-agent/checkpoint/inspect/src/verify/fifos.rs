@@ -1,5 +1,6 @@
-//! A FIFO that has never had a writer, as runit and daemontools keep one. CRIU opens a writer for a moment, after which poll(2)
-//! says for ever that the input has ended. Only a reader that is opened later doesn't see that.
+//! Reopens FIFOs that never had a writer, such as those that runit and daemontools hold. CRIU briefly opens a
+//! writer, after which poll(2) reports a hangup forever. Only a reader that is opened later doesn't see the
+//! hangup.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +17,8 @@ use super::look::objects::{Holder, INPUT_IS_OPEN, events};
 use super::snapshot::{OBJECT, Snapshot, Subject};
 use checkpoint_process::inject::{InjectError, Visit, visit};
 
-/// Has each process open such FIFOs again, unless another descriptor leads there, too. Call this at `post-restore`.
+/// Makes each process reopen its FIFOs that wrongly report a hangup, unless another descriptor refers to the
+/// same FIFO. Call this in CRIU's `post-restore` hook.
 pub(super) fn open_again(had: &Snapshot, container: &Container) {
     let is_named =
         |subject| had.value(Row::Descriptors, subject, OBJECT).is_some_and(|path| path.starts_with('/'));
@@ -44,7 +46,7 @@ fn replace(container: &Container, subject: Subject, fd: i32) -> io::Result<()> {
         visit.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
         let new = visit.call(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
         let opened = visit.fetch(i32::try_from(new).unwrap_or(-1))?;
-        // The process is still root, and may have a `/proc` of its own making.
+        // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
         let is_same = fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
         if is_same && fcntl_setfl(&opened, flags).is_ok() {
             let closes =

@@ -1,4 +1,5 @@
-//! System V objects (sysvipc(7)). CRIU forgets that a segment is locked, or is to be removed when its last user has gone.
+//! Records and repairs System V IPC objects (sysvipc(7)). CRIU doesn't preserve whether a shared memory
+//! segment is locked or marked for removal.
 
 use std::os::fd::AsFd;
 use std::{fs, io};
@@ -10,7 +11,8 @@ use super::container::pidfd;
 use super::snapshot::{Fact, Snapshot, Subject};
 use checkpoint_process::sys::process::control_segment;
 
-/// The bits that a segment's mode has beside the permissions, what they mean, and the commands that set them.
+/// The non-permission bits of a segment's mode, each with its fact name and the shmctl(2) command that sets
+/// it.
 const MARKS: [(u32, &str, i32); 2] = [
     (0o2000, "the locked System V segment", libc::SHM_LOCK),
     (0o1000, "the removed System V segment", libc::IPC_RMID),
@@ -23,7 +25,7 @@ pub(super) fn enter(pid: i32) -> io::Result<()> {
     Ok(move_into_thread_name_spaces(pidfd(pid)?.as_fd(), kinds)?)
 }
 
-/// Notes the objects of the namespace that this thread has entered.
+/// Records the System V objects in the calling thread's IPC namespace.
 pub(super) fn note(into: &mut Snapshot) -> io::Result<()> {
     for table in ["shm", "sem", "msg"] {
         for line in fs::read_to_string(format!("/proc/sysvipc/{table}"))?.lines().skip(1) {
@@ -41,7 +43,7 @@ pub(super) fn note(into: &mut Snapshot) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks a segment of the namespace that this thread has entered, if the fact is of such a mark.
+/// Locks a segment or marks it for removal in the calling thread's IPC namespace. Ignores unrelated facts.
 pub(super) fn give_back(fact: &Fact<'_>) -> io::Result<()> {
     let mark = MARKS.iter().find(|mark| mark.1 == fact.name);
     mark.map_or(Ok(()), |mark| control_segment(fact.numbers::<_, 1>()?[0], mark.2))

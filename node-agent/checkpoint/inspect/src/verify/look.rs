@@ -1,11 +1,11 @@
-//! Asks the kernel what a container has. Nothing here changes the container, or touches its memory.
+//! Reads a container's state from the kernel, without modifying the container or touching its memory.
 //!
-//! A [`Look`] has four parts, so that most of it can be taken while CRIU works on other things.
+//! A [`Look`] has four phases, so that most of the work can overlap with CRIU's.
 //!
-//! - The source reads the mappings while CRIU stops the threads. CRIU then waits for [`Look::threads`]. The other two parts run
-//!   during the dump.
-//! - The target reads the mappings and the processes while CRIU restores credentials and registers. The move then waits for
-//!   [`Look::threads`] and [`Look::rest`].
+//! - The source reads the mappings while CRIU stops the threads. CRIU then waits for [`Look::threads`]. The
+//!   other two phases run during the dump.
+//! - The target reads the mappings and processes while CRIU restores credentials and registers. The migration
+//!   then waits for [`Look::threads`] and [`Look::rest`].
 
 mod descriptors;
 mod mappings;
@@ -27,27 +27,28 @@ use objects::{Object, Surroundings};
 
 pub(super) const FIRST_DESCRIPTOR: &str = "the first descriptor of its object";
 
-/// How many objects one thread looks at in a row. Fewer aren't worth another thread.
+/// Number of objects that one thread inspects per batch. A smaller batch isn't worth another thread.
 const OBJECTS_AT_A_TIME: usize = 16;
 
-/// The numbers of each process's descriptors.
+/// The file descriptor numbers of each process.
 pub(super) type Numbers = Vec<(Process, Vec<i32>)>;
 
-/// What has been seen so far.
+/// An inspection in progress, holding the facts recorded so far.
 #[derive(Default)]
 pub(super) struct Look {
     snapshot: Snapshot,
     objects: Vec<Object>,
 }
 
-/// Looks at everything at once.
+/// Runs all inspection phases in sequence and returns the snapshot.
 pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
     let mut look = Look::mappings(container)?;
     let numbers = look.threads(container)?;
     look.processes(container, &numbers)?.rest(container, StdioPipes::default())
 }
 
-/// The descriptors that a snapshot knows. While CRIU restores, the processes also have some of CRIU's.
+/// Returns the descriptors listed in a snapshot. `/proc` can't be used during a restore, when the processes
+/// also hold some of CRIU's descriptors.
 pub(super) fn numbers(had: &Snapshot, container: &Container) -> Numbers {
     let mut by_id = BTreeMap::<u32, Vec<i32>>::new();
     for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == OBJECT) {
@@ -71,7 +72,8 @@ impl Look {
         Ok(look)
     }
 
-    /// Looks at the threads, and at what else CRIU disturbs while it works: it adds descriptors, and sets socket options.
+    /// Inspects the threads and the other state that CRIU disturbs: it adds descriptors and changes socket
+    /// options.
     pub(super) fn threads(&mut self, container: &Container) -> io::Result<Numbers> {
         let processes = &container.processes;
         self.snapshot.note(Row::Processes, Subject::Container, "the number of processes", processes.len());
@@ -85,7 +87,7 @@ impl Look {
         })
     }
 
-    /// Looks at each process as a whole, and at its descriptors.
+    /// Inspects the process-wide state and the descriptors of each process.
     pub(super) fn processes(mut self, container: &Container, numbers: &Numbers) -> io::Result<Self> {
         let opened = look_at_each(numbers, &mut self.snapshot, |(process, fds), into| {
             let dir = ProcDir::of(process.pid)?;
@@ -96,7 +98,7 @@ impl Look {
         Ok(self)
     }
 
-    /// Looks at what the descriptors lead to, and at the namespaces.
+    /// Inspects the objects behind the descriptors and the namespaces, and returns the finished snapshot.
     pub(super) fn rest(self, container: &Container, stdio: StdioPipes) -> io::Result<Snapshot> {
         let Self { mut snapshot, objects } = self;
         thread::scope(|scope| {
@@ -114,7 +116,8 @@ impl Look {
     }
 }
 
-/// Keeps the first descriptor of each object, and notes of the others which one that is. Inode numbers change in a move.
+/// Keeps the first descriptor of each object, and records each other descriptor as an alias of that one.
+/// Inode numbers can't be recorded, because a migration changes them.
 fn distinct(opened: impl Iterator<Item = Object>, into: &mut Snapshot) -> Vec<Object> {
     let mut firsts = BTreeMap::new();
     let is_first = |object: &Object| {

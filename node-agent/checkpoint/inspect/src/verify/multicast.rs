@@ -1,6 +1,7 @@
-//! The multicast groups that a socket has joined, with their lists of sources (RFC 3678).
+//! Records and restores the multicast group memberships of a socket, including source filters (RFC 3678).
 //!
-//! The kernel lists groups by interface only. But asking a socket for its filter of a group fails unless it is a member.
+//! The kernel lists groups only per interface. Membership is detected by querying the socket's filter for
+//! each group, which fails unless the socket is a member.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -18,19 +19,19 @@ use checkpoint_process::sys::socket;
 const ADDRESS_BYTES: usize = 128;
 /// The size of `struct group_req`: an interface and a group. `struct group_filter` adds a mode, a count and the sources.
 const REQUEST_BYTES: usize = 8 + ADDRESS_BYTES;
-/// How many sources a filter can have (`mld_max_msf`; `igmp_max_msf` is lower).
+/// Maximum number of sources in a filter (`mld_max_msf`; `igmp_max_msf` is lower).
 const SOURCES_MAX: u32 = 64;
-/// The words for `MCAST_EXCLUDE` and `MCAST_INCLUDE`.
+/// The snapshot's names for `MCAST_EXCLUDE` and `MCAST_INCLUDE`.
 const MODES: [&str; 2] = ["joined", "joined-for"];
 
-/// A group on an interface.
+/// A multicast group on a network interface.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Group {
     address: IpAddr,
     interface: String,
 }
 
-/// The groups that anybody in a process's network has joined.
+/// Returns all multicast groups joined in the network namespace of `pid`.
 pub(super) fn groups(pid: i32) -> io::Result<Vec<Group>> {
     let dir = ProcDir::of(pid)?;
     // A kernel without multicast, or without IPv6, lacks the file.
@@ -60,9 +61,11 @@ fn parse(igmp: &str, igmp6: &str) -> Vec<Group> {
     four.chain(six).collect()
 }
 
-/// Notes for example `239.1.2.3%eth0` as `joined-for 10.0.0.7`. The sources after `joined` are those that are blocked.
+/// Records a socket's memberships, such as `239.1.2.3%eth0` with the value `joined-for 10.0.0.7`. Sources
+/// listed after `joined` are blocked.
 pub(super) fn note(socket: &Socket<'_>, subject: Subject, groups: &[Group], into: &mut Snapshot) {
-    // The kernel lists the newest group first. They are joined again in the order in which they are noted.
+    // The kernel lists the newest group first. Reverse the list, because groups are rejoined in recorded
+    // order.
     for group in groups.iter().rev() {
         if let Ok(filter) = group.filter(socket.fd) {
             into.note(Row::Multicast, subject, format_args!("{}%{}", group.address, group.interface), filter);
@@ -70,7 +73,7 @@ pub(super) fn note(socket: &Socket<'_>, subject: Subject, groups: &[Group], into
     }
 }
 
-/// Has a socket join a group again.
+/// Rejoins a socket to a multicast group and restores its source filter.
 pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     let (address, interface) = fact.name.split_once('%').ok_or_else(|| fact.malformed())?;
     let group =
@@ -113,7 +116,7 @@ impl Group {
     }
 }
 
-/// An address as `struct sockaddr_storage`.
+/// Encodes an address as `struct sockaddr_storage`.
 fn encode(address: IpAddr) -> Vec<u8> {
     use rustix::net::AddressFamily;
     let mut stored = match address {

@@ -1,6 +1,8 @@
-//! The options of sockets: socket(7), unix(7), ip(7), ipv6(7), tcp(7), udp(7), netlink(7). CRIU carries about twenty.
+//! Records and restores socket options: socket(7), unix(7), ip(7), ipv6(7), tcp(7), udp(7), netlink(7). CRIU
+//! itself preserves about twenty.
 //!
-//! Only options that differ from those of a new socket are noted. So a kernel may lack an option that nobody uses.
+//! Only options that differ from a new socket's defaults are recorded, so the target's kernel may lack
+//! options that are unused.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::LazyLock;
@@ -15,23 +17,25 @@ use super::container::{Process, Side, pidfd};
 use super::snapshot::{Fact, Snapshot, Subject, words};
 use checkpoint_process::sys::socket;
 
-/// An option's name, its number, and its value in a new socket as `int`s. Without that value, the option is always noted.
+/// A socket option's name, number and default value as `int`s. An option with an empty default is always
+/// recorded.
 type Spec = (&'static str, i32, &'static [i32]);
 
 const OFF: &[i32] = &[0];
 const ON: &[i32] = &[1];
 const ALWAYS: &[i32] = &[];
 
-/// The longest value is a `struct timeval`.
+/// Size of the largest option value, a `struct timeval`.
 const VALUE_BYTES_MAX: usize = 16;
 
-/// The options that can need a capability. The carrying thread has all capabilities in the container, so it never sets these.
+/// Socket options that can require a capability. They are never reapplied, because the thread that does so
+/// has all capabilities in the container.
 const PRIVILEGED: [&str; 3] = ["SO_MARK", "SO_PRIORITY", "IP_TRANSPARENT"];
 
-/// The one option whose value is a text.
+/// The only socket option with a string value.
 const CONGESTION: &str = "TCP_CONGESTION";
 
-/// Options of one level that only some sockets have.
+/// Socket options of one level, with a predicate for the sockets that they apply to.
 struct Group {
     level: i32,
     applies: fn(&Socket<'_>) -> bool,
@@ -45,7 +49,8 @@ const DISTURBED: Group = Group {
     options: &[("SO_REUSEADDR", 2, ALWAYS), ("SO_PEEK_OFF", 42, &[-1])],
 };
 
-/// The order is that in which they are set: the size of a buffer changes `SO_BUF_LOCK`.
+/// The recorded socket options, in the order in which they are reapplied. Order matters: setting a buffer
+/// size changes `SO_BUF_LOCK`.
 #[rustfmt::skip]
 const GROUPS: [Group; 11] = [
     Group { level: IPPROTO_IP, applies: |socket| socket.is_ip(), options: &[
@@ -74,7 +79,7 @@ const GROUPS: [Group; 11] = [
         ("TCP_USER_TIMEOUT", 18, OFF), ("TCP_NOTSENT_LOWAT", 25, OFF), ("TCP_INQ", 36, OFF), ("TCP_TX_DELAY", 37, OFF),
         ("TCP_RTO_MAX_MS", 44, &[120_000]), ("TCP_RTO_MIN_US", 45, &[200_000]), ("TCP_DELACK_MAX_US", 46, &[200_000]),
     ] },
-    // In a connection, the kernel changes these, or they have had their effect.
+    // Listeners only: on a connection, the kernel changes these options or they have already taken effect.
     Group { level: IPPROTO_TCP, applies: |socket| socket.is_tcp() && socket.listens, options: &[
         ("TCP_MAXSEG", 2, &[536]), ("TCP_DEFER_ACCEPT", 9, OFF), ("TCP_WINDOW_CLAMP", 10, OFF), ("TCP_FASTOPEN", 23, OFF),
         ("TCP_SAVE_SYN", 27, OFF), ("TCP_FASTOPEN_NO_COOKIE", 34, OFF),
@@ -90,7 +95,7 @@ const GROUPS: [Group; 11] = [
     Group { level: SOL_SOCKET, applies: |socket| socket.family == libc::AF_UNIX, options: &[
         ("SO_PASSCRED", 16, OFF), ("SO_PASSSEC", 34, OFF), ("SO_PASSPIDFD", 76, OFF), ("SO_PASSRIGHTS", 83, ON),
     ] },
-    // TCP adapts its buffers by itself.
+    // TCP autotunes its buffer sizes.
     Group { level: SOL_SOCKET, applies: |socket| !socket.is_tcp(), options: &[("SO_SNDBUF", 7, ALWAYS), ("SO_RCVBUF", 8, ALWAYS)] },
     Group { level: SOL_SOCKET, applies: |_| true, options: &[
         ("SO_DONTROUTE", 5, OFF), ("SO_BROADCAST", 6, OFF), ("SO_KEEPALIVE", 9, OFF), ("SO_OOBINLINE", 10, OFF),
@@ -103,7 +108,7 @@ const GROUPS: [Group; 11] = [
     ] },
 ];
 
-/// A socket, and what kind it is of.
+/// A socket descriptor with its family, type, protocol and listening state.
 pub(super) struct Socket<'a> {
     pub(super) fd: BorrowedFd<'a>,
     pub(super) family: i32,
@@ -116,7 +121,7 @@ impl<'a> Socket<'a> {
     pub(super) fn of(fd: BorrowedFd<'a>) -> io::Result<Self> {
         let number = |option| read(fd, SOL_SOCKET, ("", option, OFF)).map(|value| value[0]);
         let family = number(libc::SO_DOMAIN)?;
-        // Netlink makes no difference between its two types, and CRIU always chooses this one.
+        // Netlink treats `SOCK_RAW` and `SOCK_DGRAM` alike, and CRIU always restores `SOCK_RAW`.
         let kind = if family == libc::AF_NETLINK { libc::SOCK_RAW } else { number(libc::SO_TYPE)? };
         Ok(Self {
             fd,
@@ -136,7 +141,7 @@ impl<'a> Socket<'a> {
     }
 }
 
-/// Notes the options that CRIU's dump will change, for those of the descriptors that are sockets.
+/// Records the socket options that CRIU's dump will change, for each socket among `fds`.
 pub(super) fn note_disturbed(process: Process, fds: &[i32], into: &mut Snapshot) -> io::Result<()> {
     let pidfd = pidfd(process.pid)?;
     for &fd in fds {
@@ -146,14 +151,15 @@ pub(super) fn note_disturbed(process: Process, fds: &[i32], into: &mut Snapshot)
     Ok(())
 }
 
-/// Notes all other options of a socket.
+/// Records the options of a socket that CRIU's dump leaves unchanged.
 pub(super) fn note(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut Snapshot) {
     static NODES_CONGESTION: LazyLock<String> =
         LazyLock::new(|| fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default());
     for group in GROUPS.iter().filter(|group| (group.applies)(socket)) {
         note_group(socket.fd, group, subject, into);
     }
-    // A socket that uses the source's algorithm hasn't chosen one, and gets the target's.
+    // A socket that uses the source node's default algorithm didn't choose one, and gets the target's
+    // default.
     if let Ok(algorithm) = tcp_congestion(socket.fd)
         && (side == Side::Target || algorithm != NODES_CONGESTION.trim())
     {
@@ -163,14 +169,14 @@ pub(super) fn note(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut
 
 fn note_group(fd: BorrowedFd<'_>, group: &Group, subject: Subject, into: &mut Snapshot) {
     for &spec @ (name, _, usual) in group.options {
-        // An error says that this socket, or this kernel, has no such option.
+        // An error means that the socket or the kernel doesn't support the option.
         if let Some(value) = read(fd, group.level, spec).ok().filter(|value| value != usual) {
             into.note(Row::SocketOptions, subject, name, words(value));
         }
     }
 }
 
-/// Sets an option, unless CRIU has done so.
+/// Reapplies a socket option, unless CRIU has already restored it.
 pub(super) fn give_back(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     if fact.name == CONGESTION {
         return Ok(set_tcp_congestion(fd, fact.value)?);
@@ -190,13 +196,13 @@ fn read(fd: BorrowedFd<'_>, level: i32, (_, number, usual): Spec) -> io::Result<
     socket::get(fd, (level, number), bytes)?;
     let mut value: Vec<i32> = bytes.as_chunks().0.iter().copied().map(i32::from_ne_bytes).collect();
     match (level, number) {
-        // The two lowest bits of a connection are TCP's own (ECN).
+        // On a TCP socket, the two lowest bits (ECN) are managed by TCP.
         (IPPROTO_IP, libc::IP_TOS) | (IPPROTO_IPV6, libc::IPV6_TCLASS) if tcp_congestion(fd).is_ok() => {
             value[0] &= !3
         }
-        // The kernel tells twice the size that it was given.
+        // The kernel reports twice the size that was set.
         (SOL_SOCKET, libc::SO_SNDBUF | libc::SO_RCVBUF) => value[0] /= 2,
-        // A socket that doesn't linger keeps a time that can't be set.
+        // With lingering off, the socket keeps a linger time that can't be set.
         (SOL_SOCKET, libc::SO_LINGER) if value[0] == 0 => value[1] = 0,
         _ => {}
     }

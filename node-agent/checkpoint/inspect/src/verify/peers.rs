@@ -1,11 +1,13 @@
-//! Carries the process, user and group that a Unix socket names as its peer (`SO_PEERCRED`, unix(7)).
+//! Preserves the peer credentials (PID, UID, GID) of Unix sockets (`SO_PEERCRED`, unix(7)).
 //!
-//! The kernel remembers who has called `connect`, `listen` or `socketpair`. CRIU makes these calls while all processes are
-//! still root. A server that asks would take each of its clients for root.
+//! The kernel records the caller of `connect`, `listen` or `socketpair`. CRIU makes these calls while all
+//! processes are still root, so a server that checks credentials would see every client as root.
 //!
-//! - A **listener** learns anew who it is when `listen` is called again. So its process does that as the right user.
-//! - No call changes a **connection**. So a BPF program on the container's cgroup answers the question for these sockets.
-//!   It refuses `SO_PEERGROUPS` and `SO_PEERPIDFD` for them, whose answers would be wrong.
+//! - A **listener** updates its credentials when `listen` is called again, so its process repeats the call as
+//!   the original user.
+//! - No system call updates a **connection**, so a BPF program on the container's cgroup overrides
+//!   `SO_PEERCRED` for these sockets. The program rejects `SO_PEERGROUPS` and `SO_PEERPIDFD` on them, because
+//!   the results would be wrong.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +28,7 @@ const LISTENER: &str = "the listener (user, group)";
 
 const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
 
-/// `struct ucred`, in the container's numbers.
+/// `struct ucred`, with IDs as seen inside the container.
 type Credentials = [u32; 3];
 
 pub(super) fn note(
@@ -45,8 +47,8 @@ pub(super) fn note(
     Ok(())
 }
 
-/// Has each process call `listen` again for its listeners, as the user who has called it first. The processes must still have
-/// all capabilities, as they have at `post-restore`.
+/// Makes each process call `listen` again on its listeners, as the user that originally called it. The
+/// processes must still have all capabilities, as they do in CRIU's `post-restore` hook.
 pub(super) fn listen_again(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in had.facts(Row::Peers).filter(|fact| fact.name == LISTENER) {
         let (Subject::Descriptor(_, fd), [user, group]) = (fact.subject, fact.numbers::<u64, 2>()?) else {
@@ -72,7 +74,7 @@ pub(super) fn listen_again(had: &Snapshot, container: &Container) -> io::Result<
     Ok(())
 }
 
-/// Makes each connection name the peer that it had.
+/// Makes `SO_PEERCRED` on each Unix connection return the original peer credentials.
 pub(super) fn answer_as_before(had: &Snapshot, container: &Container, cgroups: &[PathBuf]) -> io::Result<()> {
     let mut answers = None;
     for fact in had.facts(Row::Peers).filter(|fact| fact.name == PEER) {
@@ -85,10 +87,11 @@ pub(super) fn answer_as_before(had: &Snapshot, container: &Container, cgroups: &
     Ok(())
 }
 
-/// What a socket tells the container of its peer. Nothing if it never had one.
+/// Returns a socket's peer credentials as seen inside the container, or `None` if the socket never had a
+/// peer.
 fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Option<Credentials>> {
     let mut bytes = [0; size_of::<Credentials>()];
-    // The kernel also gives a part of an answer. Our program doesn't.
+    // Detect our BPF program: it rejects a short buffer, whereas the kernel truncates the result.
     let is_ours = socket::get(socket, PEER_CREDENTIALS, &mut bytes[..1]).is_err();
     socket::get(socket, PEER_CREDENTIALS, &mut bytes)?;
     Ok(match [0, 1, 2].map(|at| u32::from_ne_bytes(bytes.as_chunks().0[at])) {
@@ -102,18 +105,20 @@ fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Opti
     })
 }
 
-/// Attaches the program to the container's cgroup, with which it ends. Returns the map for its answers.
+/// Attaches the BPF program to the container's cgroup for the cgroup's lifetime. Returns the map that holds
+/// the credential overrides.
 fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
     let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
     let lacking =
-        || io::Error::other("the peers of its Unix sockets need cgroup v2, which this node hasn't mounted");
+        || io::Error::other("restoring Unix socket peer credentials requires cgroup v2, which is not mounted on this node");
     let (cgroup, answers) = (File::open(unified.ok_or_else(lacking)?)?, bpf::socket_storage()?);
     bpf::answer_getsockopt(cgroup.as_fd(), &program(answers.as_raw_fd()))?;
     Ok(answers)
 }
 
-/// The program runs after the kernel has answered (Documentation/bpf/prog_cgroup_sockopt.rst). Its argument has three
-/// pointers (the socket, the answer, the answer's end) and three numbers (level, option, the answer's length).
+/// Builds the getsockopt(2) hook, which runs after the kernel's own handler
+/// (Documentation/bpf/prog_cgroup_sockopt.rst). Its context has three pointers (`sk`, `optval`, `optval_end`)
+/// and three integers (`level`, `optname`, `optlen`).
 fn program(answers: i32) -> Vec<u64> {
     use bpf::code::{
         ADD, CALL, EXIT, IF_ABOVE, IF_EQUAL, IF_UNEQUAL, LOAD, LOAD_INT, MAP, MOVE, SET, STORE_INT,
@@ -121,18 +126,18 @@ fn program(answers: i32) -> Vec<u64> {
     const SOCKET_STORAGE_GET: i32 = 107;
     const SO_PEERGROUPS: i32 = 59;
     const SO_PEERPIDFD: i32 = 77;
-    // A length of zero keeps the kernel's answer.
+    // Setting `optlen` to zero keeps the kernel's result.
     let pass =
         [step(SET, 0, 0, 0, 0), step(STORE_INT, 6, 0, 32, 0), step(SET, 0, 0, 0, 1), step(EXIT, 0, 0, 0, 0)];
     let refuse = [step(SET, 0, 0, 0, 0), step(EXIT, 0, 0, 0, 0)];
     let copy = |at| [step(LOAD_INT, 1, 0, at, 0), step(STORE_INT, 2, 1, at, 0)];
     [
-        // Is it a question for the peer?
+        // Pass unless the option queries the peer.
         &[step(MOVE, 6, 1, 0, 0), step(LOAD_INT, 2, 6, 24, 0), step(LOAD_INT, 7, 6, 28, 0)][..],
         &[step(IF_UNEQUAL, 2, 0, 3, libc::SOL_SOCKET), step(IF_EQUAL, 7, 0, 6, libc::SO_PEERCRED)],
         &[step(IF_EQUAL, 7, 0, 5, SO_PEERGROUPS), step(IF_EQUAL, 7, 0, 4, SO_PEERPIDFD)],
         &pass,
-        // Has the socket a stored answer?
+        // Pass unless the socket has an override.
         &[
             step(MAP, 1, 1, 0, answers),
             0,
@@ -142,7 +147,7 @@ fn program(answers: i32) -> Vec<u64> {
         ],
         &[step(CALL, 0, 0, 0, SOCKET_STORAGE_GET), step(IF_UNEQUAL, 0, 0, 4, 0)],
         &pass,
-        // Is it `SO_PEERCRED`, with room for the whole answer?
+        // Refuse unless the option is `SO_PEERCRED` and the buffer fits the whole result.
         &[step(LOAD, 2, 6, 8, 0), step(LOAD, 3, 6, 16, 0), step(MOVE, 4, 2, 0, 0), step(ADD, 4, 0, 0, 12)],
         &[step(IF_UNEQUAL, 7, 0, 9, libc::SO_PEERCRED), step(IF_ABOVE, 4, 3, 8, 0)],
         &[copy(0), copy(4), copy(8)].concat(),

@@ -1,7 +1,9 @@
-//! What a container has at one moment, as facts with a name and a value. Pure, but for reading its file.
+//! A snapshot of a container's kernel state, as a set of named facts. Does no I/O except for reading the
+//! snapshot file.
 //!
-//! Facts are text, in the container's own numbers, and say nothing that depends on the node. **Their words are a protocol**:
-//! agents of different versions compare them. A new row or fact needs a new version of the transfer protocol.
+//! Facts are text, use IDs as seen inside the container, and contain nothing specific to a node. **Their
+//! exact wording is part of the protocol**, because agents of different versions compare them. Adding a
+//! category or fact requires a new transfer protocol version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
@@ -14,14 +16,14 @@ use serde::{Deserialize, Serialize};
 use super::Row;
 use crate::guard::Tightened;
 
-/// The fact that names a thread, and the one that says what a descriptor leads to.
+/// The names of the facts that hold a thread's name and a descriptor's target.
 pub(super) const NAME: &str = "name";
 pub(super) const OBJECT: &str = "object";
 
-/// How many characters of a name or value a message shows.
+/// Maximum number of characters of a fact's name or value to show in a message.
 const SHOWN_CHARACTERS_MAX: usize = 100;
 
-/// What a fact is about. The first number is the process.
+/// The entity that a fact describes. The first number in each variant is the PID inside the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Subject {
@@ -31,7 +33,7 @@ pub(super) enum Subject {
     Descriptor(u32, i32),
 }
 
-/// One thing that a container has.
+/// One named property of a container, process, thread or descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fact<'a> {
     pub(super) subject: Subject,
@@ -39,7 +41,7 @@ pub(super) struct Fact<'a> {
     pub(super) value: &'a str,
 }
 
-/// A fact of the frozen container that isn't true of the restored one.
+/// A fact of the frozen container that doesn't hold for the restored one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Difference<'a> {
     pub(super) row: Row,
@@ -49,12 +51,13 @@ pub(super) struct Difference<'a> {
     is: Option<&'a str>,
 }
 
-/// All facts. Each is a line with a tab between name and value, so that a thousand equal facts are one comparison.
+/// All facts about a container. Facts are stored as lines of tab-separated name and value, so that a thousand
+/// equal facts take one string comparison.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Snapshot(BTreeMap<(Row, Subject), String>);
 
 impl Snapshot {
-    /// Adds a fact. Neither `name` nor `value` may have a line break, and `name` no tab.
+    /// Adds a fact. Neither `name` nor `value` may contain a newline, and `name` must not contain a tab.
     pub(super) fn note(&mut self, row: Row, subject: Subject, name: impl Display, value: impl Display) {
         let _strings_take_everything = writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
     }
@@ -65,7 +68,7 @@ impl Snapshot {
         }
     }
 
-    /// The facts of one row.
+    /// Returns the facts in one category.
     pub(super) fn facts(&self, row: Row) -> impl Iterator<Item = Fact<'_>> {
         let entries = self.0.range((row, Subject::Container)..).take_while(move |((of, _), _)| *of == row);
         entries.flat_map(|(&(_, subject), lines)| {
@@ -73,7 +76,7 @@ impl Snapshot {
         })
     }
 
-    /// Removes the facts of one row, and returns them.
+    /// Removes and returns the facts in one category.
     pub(super) fn take(&mut self, row: Row) -> Self {
         Self(self.0.extract_if(.., |(of, _), _| *of == row).collect())
     }
@@ -82,7 +85,8 @@ impl Snapshot {
         pairs(self.0.get(&(row, subject))?).find(|pair| pair.0 == name).map(|pair| pair.1)
     }
 
-    /// The facts that `other` lacks. What only `other` has is no difference: where more would matter, a fact counts.
+    /// Returns the facts that are missing from `other`. Extra facts in `other` are ignored; where extras
+    /// matter, a count is recorded as its own fact.
     pub(super) fn lacking_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
         let both = self.0.iter().map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
         both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
@@ -94,7 +98,8 @@ impl Snapshot {
         })
     }
 
-    /// For example `socket options: process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be lost`.
+    /// Formats a difference, for example
+    /// `socket options of process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be lost`.
     pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
         let Difference { row, subject, name, was, is } = *difference;
         let said = |row, subject, name| shown(self.value(row, subject, name).unwrap_or("?"));
@@ -119,14 +124,15 @@ impl Snapshot {
         Ok(serde_json::to_vec(&self.0.iter().collect::<Vec<_>>())?)
     }
 
-    /// Reads a snapshot.
+    /// Reads a snapshot from its JSON file.
     pub(super) fn read(file: &Path) -> io::Result<Self> {
         Ok(Self(serde_json::from_slice::<Vec<_>>(&fs::read(file)?)?.into_iter().collect()))
     }
 }
 
 impl Difference<'_> {
-    /// Whether the target's kernel has only rounded a socket's timeout up to its own ticks.
+    /// Returns whether the difference is only the target's kernel rounding a socket timeout up to its tick
+    /// length.
     pub(super) fn is_rounding(&self) -> bool {
         const TICK_US_MAX: i64 = 10_000;
         let micros = |value| {
@@ -140,7 +146,7 @@ impl Difference<'_> {
                 .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
     }
 
-    /// Whether the guard has caused this difference on purpose.
+    /// Returns whether image validation caused this difference deliberately by adding `restriction`.
     pub(super) fn is_due_to(&self, restriction: &Tightened) -> bool {
         let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
         match restriction {
@@ -153,22 +159,22 @@ impl Difference<'_> {
 }
 
 impl Fact<'_> {
-    /// The words of the value, parsed.
+    /// Parses the fact's value as a whitespace-separated list.
     pub(super) fn list<T: FromStr>(&self) -> io::Result<Vec<T>> {
         self.value.split_ascii_whitespace().map(|word| word.parse().map_err(|_| self.malformed())).collect()
     }
 
-    /// The words of a value that has exactly `N`.
+    /// Parses the fact's value as a whitespace-separated list of exactly `N` items.
     pub(super) fn numbers<T: FromStr, const N: usize>(&self) -> io::Result<[T; N]> {
         self.list()?.try_into().map_err(|_| self.malformed())
     }
 
     pub(super) fn malformed(&self) -> io::Error {
-        io::Error::other(format!("{} can't be {}", shown(self.name), shown(self.value)))
+        io::Error::other(format!("invalid snapshot value for {}: {}", shown(self.name), shown(self.value)))
     }
 }
 
-/// Makes one value of several.
+/// Joins values with spaces to form one fact value.
 pub(super) fn words<T: Display>(values: impl IntoIterator<Item = T>) -> String {
     values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" ")
 }

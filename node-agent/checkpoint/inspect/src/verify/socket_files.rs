@@ -1,8 +1,10 @@
-//! The file at which a Unix socket is reached. HAProxy, supervisord, ssh and the JVM bind a temporary name, and then rename or link it.
-//! CRIU binds the temporary name again, wherever that leads by now, and nobody finds the socket.
+//! Preserves the paths of Unix socket files. HAProxy, supervisord, ssh and the JVM bind a temporary path and
+//! then rename or link it. CRIU binds the temporary path again, wherever it now leads, so clients can't find
+//! the socket.
 //!
-//! So the restored init renames the file. If the temporary name was removed, CRIU would remove it again, and nothing could give
-//! the file a name. The source therefore strikes that out of the images.
+//! The restored init process therefore renames the file. If the temporary path was unlinked, CRIU would
+//! unlink it again and the file could never be renamed, so the source clears the deleted flag in the CRIU
+//! images.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -25,7 +27,7 @@ use checkpoint_process::sys::socket;
 
 const FILE: &str = "its file";
 
-/// CRIU's image of open files, and its fields (`fdinfo.proto`, `sk-unix.proto`).
+/// CRIU's image of open files, followed by its protobuf field numbers (`fdinfo.proto`, `sk-unix.proto`).
 const IMAGE: &str = "files.img";
 const FILE_UNIX: u32 = 16;
 const UNIX_INODE: u32 = 2;
@@ -39,7 +41,7 @@ pub(super) fn note(socket: BorrowedFd<'_>, subject: Subject, init: i32, into: &m
     }
 }
 
-/// The inodes of the sockets that were linked into place.
+/// Returns the inodes of the sockets whose bound path was unlinked after being hard-linked to another name.
 pub(super) fn linked(has: &Snapshot, container: &Container) -> io::Result<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
     for fact in named(has) {
@@ -51,7 +53,7 @@ pub(super) fn linked(has: &Snapshot, container: &Container) -> io::Result<BTreeS
     Ok(inodes)
 }
 
-/// Makes the images say that these sockets still have the names to which they were bound.
+/// Clears the deleted flag of these sockets in the CRIU images, so that CRIU keeps their bound paths.
 pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> io::Result<()> {
     if inodes.is_empty() {
         return Ok(());
@@ -74,7 +76,8 @@ fn undeleted<'a>(mut file: Message<'a>, inodes: &BTreeSet<u64>) -> Result<Messag
     Ok(file)
 }
 
-/// Has the init give the files of sockets the names that they had. Other processes may have changed their root.
+/// Makes the init process rename socket files to their original paths. Other processes may have changed their
+/// root directory.
 pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in named(had) {
         let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else { continue };
@@ -82,7 +85,7 @@ pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<
             continue;
         }
         let both = format!("{bound}\0{}\0", fact.value);
-        // A path with a backslash has been escaped.
+        // A backslash means that the path was escaped and can't be used verbatim.
         if both.contains('\\') || both.len() as u64 > PAGE_BYTES {
             return Err(fact.malformed());
         }
@@ -92,7 +95,7 @@ pub(super) fn rename_again(had: &Snapshot, container: &Container) -> io::Result<
         };
         visit(container.init, |visit| visit.with_page(rename)).map_err(|error| {
             io::Error::other(format!(
-                "rename the socket {bound} to {:?}: {}",
+                "failed to rename socket {bound} to {:?}: {}",
                 fact.value,
                 checkpoint_process::error::chain(&error)
             ))
@@ -105,7 +108,7 @@ fn named(snapshot: &Snapshot) -> impl Iterator<Item = Fact<'_>> {
     snapshot.facts(Row::Sockets).filter(|fact| fact.name == FILE && fact.value.starts_with('/'))
 }
 
-/// What the kernel says of the file to which a socket was bound.
+/// Returns the current path and metadata of the file that a socket was bound to.
 fn bound(socket: BorrowedFd<'_>) -> io::Result<(PathBuf, Stat)> {
     let file = socket::file(socket)?;
     Ok((fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?, fstat(&file)?))
@@ -115,7 +118,7 @@ fn is_deleted(bound: &Path) -> bool {
     bound.as_os_str().as_bytes().ends_with(b" (deleted)")
 }
 
-/// The file's path in the container, and how many names it has.
+/// Returns the path of a socket's file inside the container, and its link count.
 fn file(socket: BorrowedFd<'_>, init: i32) -> io::Result<(String, u64)> {
     let (bound, stat) = bound(socket)?;
     let path = if is_deleted(&bound) {
@@ -131,7 +134,7 @@ fn file(socket: BorrowedFd<'_>, init: i32) -> io::Result<(String, u64)> {
     ))
 }
 
-/// Looks for a hard link to a socket's file.
+/// Searches `parent` for a hard link to a socket's file.
 fn other_name(init: i32, parent: &Path, socket: &Stat) -> Option<PathBuf> {
     let dir = directory(init, parent.to_str()?).ok()?;
     let mut sockets =

@@ -1,23 +1,26 @@
-//! Everything that a program or its peers can notice of a process, and what a move does with it.
+//! The compatibility table: all process state that an application or its peers can observe, and how a
+//! migration affects it.
 //!
-//! The tables in `docs/compatibility.md` are made from this file: `UPDATE_DOCS=1 cargo test -p container-checkpoint table`.
+//! The tables in `docs/compatibility.md` are generated from this file:
+//! `UPDATE_DOCS=1 cargo test -p container-checkpoint table`.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The program that brings the state of a row to the target.
+/// The component that restores a category of state on the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Carrier {
     Criu,
     Dray,
-    /// CRIU carries a part, and Dray the rest.
+    /// CRIU restores part of the state, and Dray restores the rest.
     Both,
 }
 
 macro_rules! compared {
     ($($row:ident $name:literal $carrier:ident $what:literal)*) => {
-        /// What is compared before a move is committed. If it differs, the move is undone.
+        /// A category of state that is compared before a migration commits. Any difference rolls the
+        /// migration back.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum Row {
@@ -29,115 +32,116 @@ macro_rules! compared {
 }
 
 compared! {
-    Processes "relatives" Criu "Processes and threads with their numbers, parents, groups and sessions; children that have ended"
-    Names "names" Criu "The name of each thread, and the program's file"
-    Credentials "credentials" Criu "User and group ids of each thread; whether a process that isn't root is dumpable"
-    Capabilities "capabilities" Criu "All five sets of each thread"
-    Sandbox "sandbox" Criu "No-new-privileges, the seccomp mode and the number of filters"
+    Processes "process tree" Criu "Processes and threads with their IDs, parents, process groups and sessions; zombie children"
+    Names "names" Criu "The name of each thread, and the path of the executable"
+    Credentials "credentials" Criu "User and group IDs of each thread; whether a non-root process is dumpable"
+    Capabilities "capabilities" Criu "All five capability sets of each thread"
+    Sandbox "sandbox" Criu "`no_new_privs`, the seccomp mode and the number of seccomp filters"
     Limits "limits" Both "All sixteen resource limits, soft and hard"
-    Scheduling "scheduling" Both "Policy, nice value, `oom_score_adj`, the personality of the first thread"
-    Tuning "tuning" Dray "Pinned processors (the target must have them), I/O priority, timer slack, `coredump_filter`"
+    Scheduling "scheduling" Both "Scheduling policy, nice value, `oom_score_adj`, the personality of the main thread"
+    Tuning "tuning" Dray "CPU affinity (the target must have the same CPUs), I/O priority, timer slack, `coredump_filter`"
     Signals "signals" Criu "Which signals are blocked, ignored, caught and pending"
     Timers "timers" Both "POSIX timers with their clocks and signals; the clock and interval of a timerfd, and whether it is disarmed"
     Directories "directories" Criu "Working directory, root directory, umask"
     Terminals "terminal" Both "The controlling terminal, its foreground group, and the modes and size of open terminals"
-    Mappings "mappings" Criu "Addresses, protection, file and offset; what `mlock` and `madvise` have set"
-    Descriptors "descriptors" Criu "What each leads to, its flags and position; size and seals of deleted files and memfds"
+    Mappings "mappings" Criu "Addresses, protection, file and offset of memory mappings; flags set by `mlock` and `madvise`"
+    Descriptors "descriptors" Criu "The target, flags and offset of each file descriptor; size and seals of deleted files and memfds"
     Owners "ownership" Both "Owner and mode of sockets, pipes and deleted files"
     Locks "locks" Both "POSIX locks, open file description locks, `flock`, leases"
     Events "events" Criu "What epoll, inotify and signalfd watch for; the count of an eventfd"
-    UnreadEvents "inotify events" Dray "Unread events become one `IN_Q_OVERFLOW`, which tells the program to look again"
-    Sockets "sockets" Both "Kind, addresses, the file of a Unix socket (also if it was renamed or linked), the other end, the backlog of a listener"
-    Queues "queues" Both "How much waits in pipes, Unix sockets and TCP connections with others; whether the input has ended; urgent data, which is never carried. The unread error of a TCP connection becomes `ECONNRESET`"
-    SocketOptions "socket options" Both "About a hundred options of sockets, IP, IPv6, TCP, UDP and netlink, with congestion control"
-    Multicast "multicast groups" Dray "The groups of each socket, with their lists of sources"
-    Peers "peer credentials" Dray "`SO_PEERCRED` of Unix connections, and what a listener's later clients are told"
-    Namespaces "namespaces" Both "Host name; mounts with their flags; System V objects; links in `/dev`. Other new files there and POSIX message queues are never carried"
+    UnreadEvents "inotify events" Dray "Unread inotify events are replaced by one `IN_Q_OVERFLOW`, which tells the application to rescan"
+    Sockets "sockets" Both "Socket type, addresses, the file of a Unix socket (even if renamed or linked), the peer, the backlog of a listener"
+    Queues "queues" Both "The amount of data queued in pipes, Unix sockets and external TCP connections; end-of-file state; urgent data, which is never migrated. A pending error on a TCP connection becomes `ECONNRESET`"
+    SocketOptions "socket options" Both "About a hundred socket, IP, IPv6, TCP, UDP and netlink options, including congestion control"
+    Multicast "multicast groups" Dray "The multicast memberships of each socket, with their source filters"
+    Peers "peer credentials" Dray "`SO_PEERCRED` of Unix connections, and the credentials that a listener reports to future clients"
+    Namespaces "namespaces" Both "Hostname; mounts and their flags; System V objects; symlinks in `/dev`. Other new files in `/dev` and POSIX message queues are never migrated"
 }
 
-/// What is carried without being compared, and why.
+/// State that is migrated but not compared, with the reason.
 const TRUSTED: &[(&str, &str)] = &[
     (
         "The contents of memory, files and queues",
-        "Reading them twice would make the freeze as long as the task is large. [`verify: contents`](#verifying-contents) does that for memory, files and volumes",
+        "Reading them twice would make the freeze time proportional to the task's size. [`verify: contents`](#verifying-contents) compares memory, files and volumes",
     ),
     (
         "Registers, the addresses of signal handlers and stacks, robust futexes, the rules of seccomp and socket filters",
-        "CRIU carries them. Only a tracer or the thread itself can read most of them",
+        "CRIU restores them. Most can only be read by a tracer or by the thread itself",
     ),
     (
-        "Secure bits, subreapers, the signal at the parent's death, owners for `SIGIO`",
-        "CRIU carries them. `/proc` doesn't show them",
+        "Securebits, subreapers, the parent-death signal, `SIGIO` owners",
+        "CRIU restores them. `/proc` doesn't show them",
     ),
-    ("The clocks, and when timers expire next", "CRIU carries them. They advance between the two looks"),
+    ("Clocks and the next expiration of timers", "CRIU restores them. They advance between the inspections on the source and the target"),
 ];
 
-/// What a program isn't offered, because a move can't carry it safely. The calls answer `ENOSYS`, as an older kernel does.
+/// Kernel features that are disabled because they can't be migrated safely. Their system calls fail with
+/// `ENOSYS`, as on an older kernel.
 const NOT_OFFERED: &[(&str, &str)] = &[
     ("Landlock", "`landlock_create_ruleset`, `landlock_add_rule`, `landlock_restrict_self`"),
     ("Sealed mappings and protection keys", "`mseal`, `pkey_alloc`, `pkey_free`, `pkey_mprotect`"),
     (
-        "Other restrictions that a thread puts on itself",
+        "Other restrictions that a thread applies to itself",
         "`PR_SET_MDWE`, `PR_SET_SYSCALL_USER_DISPATCH`, `PR_SET_TSC`",
     ),
     ("dnotify, which inotify has replaced", "`F_NOTIFY`"),
     (
-        "Restartable sequences, which would lead [out of the sandbox](security.md#while-it-is-moved-or-saved). glibc needs none; TCMalloc falls back to a cache for each thread",
+        "Restartable sequences, which would allow a [sandbox escape](security.md#while-it-is-moved-or-saved). glibc doesn't need them; TCMalloc falls back to per-thread caches",
         "`rseq`",
     ),
 ];
 
-/// What a move changes, and how.
+/// State that a migration changes, with a description of the change.
 const CHANGES: &[(&str, &str)] = &[
     (
-        "Calls that wait, such as `nanosleep`, `poll`, `epoll_wait` or a long `write`",
-        "They may return early, as after a signal: with `EINTR`, or with a part done. An undone move and a checkpoint do that, too",
+        "Blocking system calls, such as `nanosleep`, `poll`, `epoll_wait` or a long `write`",
+        "They may return early, as after a signal, with `EINTR` or a partial result. A rolled-back migration or a checkpoint has the same effect",
     ),
     (
-        "The next process id; a stopped child",
-        "Free ids are used again from the lowest on. A parent hears once more that its child has stopped",
+        "The next PID; a stopped child",
+        "Free PIDs are reused starting from the lowest. A parent is notified again that its child has stopped",
     ),
     (
-        "A program or mapped file with several hard links",
+        "An executable or mapped file with several hard links",
         "`/proc/PID/exe` and `maps` may show another of its names",
     ),
-    ("`SO_RCVTIMEO`, `SO_SNDTIMEO`", "They are rounded up to the ticks of the target's kernel"),
+    ("`SO_RCVTIMEO`, `SO_SNDTIMEO`", "They are rounded up to the tick length of the target's kernel"),
     (
-        "What inotify reports",
+        "inotify events",
         "A watch loses `IN_EXCL_UNLINK`. It may also report the temporary names of restored sockets and deleted files",
     ),
-    ("A file made with `O_TMPFILE`", "It keeps its contents, but `linkat` can't give it a name any more"),
-    ("An empty Unix datagram that waits behind others", "It is lost, with those that follow it"),
+    ("A file created with `O_TMPFILE`", "It keeps its contents, but `linkat` can no longer give it a name"),
+    ("An empty Unix datagram queued behind others", "It is lost, along with all datagrams after it"),
     (
         "The sandbox of a task whose source has fewer restrictions",
-        "It gets the target's seccomp filter and hidden paths, too",
+        "It also gets the target's seccomp filter and masked paths",
     ),
     (
-        "Processor time, start time, and counters such as those of `getrusage`",
-        "They begin anew. No call sets them",
+        "CPU time, start time, and counters such as those of `getrusage`",
+        "They are reset. No system call can set them",
     ),
     (
         "Inode and device numbers outside of volumes; the `ctime` and directory order of such files",
-        "They are the target's. In a volume they stay. A directory that is half read may skip or repeat names",
+        "They take the target's values, but are preserved in volumes. A partially read directory may skip or repeat entries",
     ),
-    ("What belongs to the machine: kernel, processors, NUMA policies, boot id", "They are the target's"),
-    ("Hard limits above those of the target's agent", "They are lowered to those"),
+    ("Host properties: kernel, CPUs, NUMA policies, boot ID", "They take the target's values"),
+    ("Hard resource limits above those of the target's agent", "They are lowered to the agent's limits"),
     (
-        "Unread and half-written UDP datagrams; errors in UDP sockets, and behind unread data",
-        "They are lost. Dray first tries to freeze at a moment without datagrams",
+        "Unread and partially written UDP datagrams; pending errors on UDP sockets or behind unread data",
+        "They are lost. Dray first tries to freeze the task while no datagrams are queued",
     ),
     (
         "A terminal's half-typed line, unread input of the container's own terminal, `TIOCEXCL`",
         "They are lost",
     ),
-    ("What TCP has learnt of the path", "Congestion window and round-trip time are measured anew"),
+    ("TCP path estimates", "The congestion window and round-trip time are measured again"),
     (
-        "Unix connections from before the move",
-        "They lose the listener's name. `SO_PEERGROUPS` and `SO_PEERPIDFD` may answer `EPERM`. A peer that has ended is process 0",
+        "Unix connections established before the migration",
+        "They lose the listener's address. `SO_PEERGROUPS` and `SO_PEERPIDFD` may fail with `EPERM`. A peer that has exited is reported as PID 0",
     ),
     (
-        "Sockets that are on their way through another socket",
-        "They keep only what CRIU carries, and name root as their peer",
+        "Sockets in flight through another socket (`SCM_RIGHTS`)",
+        "They keep only the state that CRIU restores, and report root as their peer",
     ),
     (
         "Options that can't be read: TCP's MD5, AO and Fast Open keys, programs for `SO_REUSEPORT`",
@@ -150,24 +154,24 @@ const CHANGES: &[(&str, &str)] = &[
 ];
 
 impl Row {
-    /// All rows.
+    /// Returns all state categories.
     pub fn all() -> impl Iterator<Item = Self> {
         COMPARED.iter().map(|row| row.0)
     }
 }
 
-/// The word with which a message about a difference begins.
+/// Formats the category name that starts a message about a difference.
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(COMPARED[*self as usize].1)
     }
 }
 
-/// The whole table in Markdown.
+/// Renders the compatibility tables as Markdown.
 #[must_use]
 pub fn markdown() -> String {
     let mut text =
-        "### Carried and compared\n\n| name in a message | what | carried by |\n| --- | --- | --- |\n"
+        "### Carried and compared\n\n| name in messages | state | restored by |\n| --- | --- | --- |\n"
             .to_owned();
     for (_, name, carrier, what) in COMPARED {
         let carrier = match carrier {
@@ -178,9 +182,9 @@ pub fn markdown() -> String {
         text += &format!("| {name} | {what} | {carrier} |\n");
     }
     for (title, column, rows) in [
-        ("Carried, but not compared", "why not", TRUSTED),
-        ("Not offered", "the calls that answer `ENOSYS`", NOT_OFFERED),
-        ("What a move changes", "how", CHANGES),
+        ("Carried, but not compared", "reason", TRUSTED),
+        ("Disabled kernel features", "calls that fail with `ENOSYS`", NOT_OFFERED),
+        ("What a migration changes", "effect", CHANGES),
     ] {
         text += &format!("\n### {title}\n\n| what | {column} |\n| --- | --- |\n");
         text.extend(rows.iter().map(|(what, how)| format!("| {what} | {how} |\n")));

@@ -1,7 +1,8 @@
-//! Whether a timerfd runs (timerfd_create(2)).
+//! Records and restores whether a timerfd is armed (timerfd_create(2)).
 //!
-//! The kernel shows no time left both for a timer that is disarmed and for one whose tick is unread. CRIU doesn't tell them apart:
-//! it stops a periodic timer with an unread tick for ever, and lets a disarmed absolute timer fire.
+//! The kernel reports zero time remaining both for a disarmed timer and for one with an unread expiration.
+//! CRIU doesn't distinguish the two: it permanently stops a periodic timer that has an unread expiration, and
+//! it fires a disarmed absolute timer.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,7 +20,7 @@ const STATE: &str = "the timer";
 const REPEATING: &str = "repeating";
 const DISARMED: &str = "disarmed";
 
-/// How long after its time a timer may still show no tick.
+/// Maximum delay between a timer's deadline and the expiration becoming readable.
 const TICK_DELAY_MAX: Duration = Duration::from_millis(2);
 
 pub(super) fn note(
@@ -41,7 +42,7 @@ pub(super) fn note(
     Ok(())
 }
 
-/// Whether a fact is one for [`give_back`].
+/// Returns whether [`give_back`] handles this fact.
 pub(super) fn is_carried(fact: &Fact<'_>) -> bool {
     fact.name == STATE
 }
@@ -54,7 +55,7 @@ pub(super) fn give_back(fd: &OwnedFd, fact: &Fact<'_>) -> io::Result<()> {
     if left != NEVER {
         return Ok(());
     }
-    // Setting a timer forgets its ticks.
+    // Setting a timer clears its expiration count, so save the count first.
     let mut ticks = 1_u64.to_ne_bytes();
     if !events(fd.as_fd(), PollFlags::IN, Duration::ZERO)?.is_empty() {
         rustix::io::read(fd, &mut ticks)?;

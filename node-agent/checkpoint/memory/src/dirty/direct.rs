@@ -1,18 +1,19 @@
-//! Processes that read files past the page cache (`O_DIRECT`, aio(7)). A device writes to their memory, and no page table
-//! tells.
+//! Dirty tracking for processes that use direct I/O (`O_DIRECT`, aio(7)). A device writes to their memory by
+//! DMA, which page tables don't record.
 //!
-//! The kernel marks a page as written when it pins the page, before the device's read begins. If a scan comes after that
-//! and before the read's end, it takes the mark and protects the page. What the device writes afterwards is never reported.
-//! (Soft-dirty bits of pinned pages stay, as far as the kernel can tell.)
+//! The kernel marks a page dirty when it pins the page, before the read starts. A scan between that moment
+//! and the end of the read clears the mark and write-protects the page, so the device's later writes are
+//! never reported. (Pinned pages keep their soft-dirty bits, as far as the kernel can detect the pin.)
 //!
-//! So each scan of such a process reports again what earlier scans have found written. It does so up to and including the
-//! first scan that begins [`UNDER_WAY`] later, when the read must be over. It also does so when the process is frozen,
-//! because freezing waits for reads under way. The very first scan finds everything written; after it, reads are waited for
-//! instead.
+//! Each scan of such a process therefore rechecks the pages that earlier scans found dirty, up to and
+//! including the first scan that starts [`UNDER_WAY`] later, when the read must have completed. The scan of
+//! the frozen process rechecks them too, because freezing waits for in-flight reads. The very first scan
+//! finds all pages dirty, so it is followed by a wait for in-flight reads instead.
 //!
-//! Most of these pages are as they were sent. So they are compared with that ([`super::sums`]).
+//! Most rechecked pages are unchanged, so they are compared with checksums of what was sent
+//! ([`super::sums`]).
 //!
-//! Nothing waits for an asynchronous request (aio) that is under way when its process is frozen.
+//! Limitation: nothing waits for an aio request that is in flight when its process is frozen.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -22,29 +23,31 @@ use std::time::{Duration, Instant};
 use checkpoint_process::bounded;
 use checkpoint_process::ranges::Ranges;
 
-/// The longest time that a read past the page cache is expected to take.
+/// The longest that a direct I/O read is expected to take.
 pub(super) const UNDER_WAY: Duration = Duration::from_secs(2);
 
-/// Scans within this time are noted as one: there may be a hundred of them in [`UNDER_WAY`].
+/// Scans within this window are merged into one entry, because there may be a hundred scans per
+/// [`UNDER_WAY`].
 const TOGETHER: Duration = Duration::from_millis(250);
 
-/// What scans have found written within a short time.
+/// The dirty pages found by the scans within one [`TOGETHER`].
 #[derive(Debug)]
 struct Found {
-    /// When the first scan ended, and the last.
+    /// End time of the batch's first scan; `last` is that of its last scan.
     first: Instant,
     last: Instant,
     pages: Ranges,
 }
 
-/// The pages that recent scans have found written.
+/// The pages that recent scans found dirty, which a direct I/O read may still write to.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     found: VecDeque<Found>,
 }
 
 impl Recent {
-    /// The pages that may have changed again without a mark, for a scan that has begun at `now`.
+    /// Returns the pages that a scan starting at `now` must recheck, because a device may have written to
+    /// them. Expires old batches.
     pub(super) fn again(&mut self, now: Instant) -> Ranges {
         let again = self.found.iter().fold(Ranges::new(), |all, found| all.union(&found.pages));
         while self.found.pop_front_if(|found| now.duration_since(found.last) >= UNDER_WAY).is_some() {}
@@ -55,7 +58,7 @@ impl Recent {
         self.found.is_empty()
     }
 
-    /// Notes the pages that a scan has found written, which has ended at `now`.
+    /// Records the dirty pages found by a scan that ended at `now`.
     pub(super) fn found(&mut self, now: Instant, written: Ranges) {
         match self.found.back_mut() {
             Some(found) if now.duration_since(found.first) < TOGETHER => {
@@ -67,15 +70,16 @@ impl Recent {
     }
 }
 
-/// Whether a device may write to the process's memory. If the process can't be looked at, it is ending, and the answer is
-/// no.
+/// Whether the process uses direct I/O, so that a device may write to its memory. Returns false if `/proc`
+/// can't be read, which means that the process is exiting.
 pub(super) fn reads_directly(pid: i32) -> bool {
     let fds = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let maps = || bounded::text(format!("/proc/{pid}/maps")).unwrap_or_default();
     fds.map(|fd| fd.path()).any(|fd| is_file(&fd) && is_direct(&info_of(&fd))) || has_ring(&maps())
 }
 
-/// Whether a descriptor is a file. Devices don't write to memory for sockets and the like.
+/// Whether a descriptor refers to a file path. Sockets, pipes and the like involve no DMA into process
+/// memory.
 fn is_file(fd: &Path) -> bool {
     fs::read_link(fd).is_ok_and(|target| target.is_absolute())
 }
@@ -86,15 +90,15 @@ fn info_of(fd: &Path) -> String {
     info.and_then(|info| fs::read_to_string(info).ok()).unwrap_or_default()
 }
 
-/// Whether a file was opened with `O_DIRECT` and may be read (proc_pid_fdinfo(5)). A file that is only written to changes
-/// no memory.
+/// Whether the fdinfo text shows a file opened for reading with `O_DIRECT` (proc_pid_fdinfo(5)). Write-only
+/// files don't change memory.
 fn is_direct(info: &str) -> bool {
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
     let flags = flags.and_then(|flags| i32::from_str_radix(flags.trim(), 8).ok()).unwrap_or(0);
     flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
 }
 
-/// Whether the process has mapped a ring that `io_setup` has made.
+/// Whether `maps` contains an aio ring created by `io_setup`.
 fn has_ring(maps: &str) -> bool {
     maps.lines().any(|line| line.contains("/[aio]"))
 }
@@ -117,7 +121,7 @@ mod tests {
         found(1500, 2);
         let mut again = |ms| recent.again(began + Duration::from_millis(ms));
         assert_eq!(again(1900), page(1).union(&page(2)));
-        assert_eq!(again(2100), page(1).union(&page(2)), "a last time, now that all is there");
+        assert_eq!(again(2100), page(1).union(&page(2)), "one final recheck after the read has completed");
         assert_eq!(again(2200), page(2));
         assert_eq!(again(9000), page(2));
         assert_eq!(again(9001), Ranges::new());

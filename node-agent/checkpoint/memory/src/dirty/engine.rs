@@ -1,4 +1,4 @@
-//! Finds out how this kernel can tell which pages were written, by trying it on this process.
+//! Detects which dirty-page tracking mechanism the kernel supports, by trying each on the current process.
 
 use std::os::fd::AsFd;
 
@@ -6,7 +6,7 @@ use super::{Engine, entries};
 use checkpoint_process::sys::protect;
 
 impl Engine {
-    /// The best engine that this kernel has.
+    /// Returns the best dirty-page tracking mechanism that the kernel supports.
     #[must_use]
     pub fn detect() -> Self {
         let protects = protect::own().and_then(|uffd| protect::begin(uffd.as_fd())).is_ok();

@@ -1,5 +1,6 @@
-//! Reads `/proc/PID/pagemap` page by page, for kernels that can't scan it, and for soft-dirty bits. These bits say which
-//! pages were written since the bits were last cleared (Documentation/admin-guide/mm/soft-dirty.rst).
+//! Reads raw `/proc/PID/pagemap` entries, for kernels without the `PAGEMAP_SCAN` ioctl and for soft-dirty
+//! bits. A soft-dirty bit shows that a page was written since the bits were last cleared
+//! (Documentation/admin-guide/mm/soft-dirty.rst).
 
 use std::fs::{self, File};
 use std::io;
@@ -10,27 +11,27 @@ use super::frames::UNKNOWN;
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
 use checkpoint_process::sys::pagemap;
 
-/// The size of an entry in bytes.
+/// Size of a pagemap entry.
 const ENTRY: u64 = 8;
 
-/// How many pages' entries are read at a time.
+/// Number of pagemap entries per read.
 const STEP: u64 = 8192;
 
 const PRESENT: u64 = 1 << 63;
 const SWAPPED: u64 = 1 << 62;
-/// The page is a file's, or is memory that processes share.
+/// The page is file-backed or shared memory.
 const FILE: u64 = 1 << 61;
 const SOFT_DIRTY: u64 = 1 << 55;
-/// The bits that say in which frame of memory a present page is. They are zero for processes that may not know.
+/// Mask for the page frame number (PFN) of a present page. Unprivileged readers see zero.
 const FRAME: u64 = (1 << 55) - 1;
 
-/// What the kernel says of one page.
+/// The pagemap entry of one page.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry(u64);
 
 impl Entry {
-    /// Whether the page is the process's own and has content, in memory or in swap. Guard pages have none. The kernel's page
-    /// of zeros has none either, if we may know its frame.
+    /// Whether the page is private to the process and has content, in RAM or in swap. Guard pages don't
+    /// count, nor does the kernel's zero page if its PFN is visible to us.
     pub(super) fn is_there(self) -> bool {
         let is_guard = self.0 & pagemap::GUARD_ENTRY != 0;
         self.0 & (PRESENT | SWAPPED) != 0
@@ -39,12 +40,12 @@ impl Entry {
             && (self.frame() == UNKNOWN || self.frame() != zero_frame())
     }
 
-    /// Whether the page has been written since the bits were cleared.
+    /// Whether the page was written since the soft-dirty bits were last cleared.
     pub(super) fn is_soft_dirty(self) -> bool {
         self.0 & SOFT_DIRTY != 0
     }
 
-    /// The frame of memory that the page is in.
+    /// The page frame number (PFN), or [`UNKNOWN`].
     pub(super) fn frame(self) -> u32 {
         let frame = if self.0 & PRESENT != 0 { self.0 & FRAME } else { 0 };
         u32::try_from(frame).unwrap_or(UNKNOWN)
@@ -73,13 +74,13 @@ pub(super) fn clear(pid: i32) -> io::Result<()> {
     fs::write(format!("/proc/{pid}/clear_refs"), "4")
 }
 
-/// Whether this kernel keeps soft-dirty bits. If it does, a page that we have just written has one.
+/// Whether the kernel supports soft-dirty bits, tested on a freshly written page.
 pub(super) fn are_kept() -> io::Result<bool> {
     let fresh = vec![1_u8; 4096];
     own(fresh.as_ptr().addr() as u64).map(Entry::is_soft_dirty)
 }
 
-/// The frame of the kernel's page of zeros. A process that reads memory which was never written sees that page.
+/// The PFN of the kernel's zero page, which backs memory that was read but never written.
 fn zero_frame() -> u32 {
     static ZERO: OnceLock<u32> = OnceLock::new();
     *ZERO.get_or_init(|| {
@@ -88,7 +89,7 @@ fn zero_frame() -> u32 {
     })
 }
 
-/// The entry of a page of this process.
+/// Reads the pagemap entry for an address in the current process.
 fn own(address: u64) -> io::Result<Entry> {
     let mut found = Entry(0);
     read(&File::open("/proc/self/pagemap")?, Span::new(address, address + 1), |_, entry| found = entry)?;

@@ -1,33 +1,33 @@
-//! Remembers in which frame of memory each page was at the last scan.
+//! Records the page frame number (PFN) of each page at the last scan.
 //!
-//! A page may have changed although its soft-dirty bit is clear. `mremap` moves whole page tables with their bits
-//! (`CONFIG_HAVE_MOVE_PMD`). And if a page was dropped and is read again, the process sees the kernel's page of zeros,
-//! which nobody has written. In both cases another frame is at that address. If the frame is still the same and the bit is
-//! clear, the page hasn't changed: nobody else uses the frame meanwhile, and whoever writes to it sets the bit.
+//! A page can change while its soft-dirty bit stays clear. `mremap` moves whole page tables with their bits
+//! (`CONFIG_HAVE_MOVE_PMD`), and a page that is discarded and then read maps the kernel's zero page. In both
+//! cases the address has a different PFN. If the PFN is the same and the bit is clear, the page is unchanged:
+//! nobody else uses the frame meanwhile, and any write sets the bit.
 
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
 
-/// The frame of a page that is in swap, or whose frame the kernel doesn't tell. It never counts as the same frame.
+/// Placeholder PFN for a page that is swapped out or whose PFN is hidden. It never counts as a match.
 pub(super) const UNKNOWN: u32 = 0;
 
-/// The frames of all present pages, four bytes each.
+/// The PFNs of all present pages of a process, at four bytes per page.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
-    /// Runs of neighbouring pages, in ascending order.
+    /// Runs of contiguous pages, in ascending order.
     runs: Vec<Run>,
-    /// The frames of all runs, one run behind the other.
+    /// The PFNs of all runs, concatenated.
     frames: Vec<u32>,
 }
 
-/// Neighbouring pages without a gap.
+/// A run of contiguous pages.
 #[derive(Debug)]
 struct Run {
     span: Span,
-    /// The index of the run's first frame.
+    /// Index of the run's first PFN in [`Frames::frames`].
     first: usize,
 }
 
-/// Looks up frames of pages whose addresses ascend.
+/// A cursor for looking up PFNs by ascending address.
 #[derive(Debug)]
 pub(super) struct Lookup<'a> {
     frames: &'a Frames,
@@ -35,7 +35,7 @@ pub(super) struct Lookup<'a> {
 }
 
 impl Frames {
-    /// Adds a page. Its address must be above all others.
+    /// Appends a page. Addresses must be pushed in ascending order.
     pub(super) fn push(&mut self, address: u64, frame: u32) {
         let end = address + PAGE_BYTES;
         match self.runs.last_mut() {
@@ -51,7 +51,8 @@ impl Frames {
 }
 
 impl Lookup<'_> {
-    /// Whether the page was in this frame at the last scan. The address must not be below one that was looked up before.
+    /// Whether the page at `address` had the PFN `frame` at the last scan. Addresses must not decrease
+    /// between calls.
     pub(super) fn was_in(&mut self, address: u64, frame: u32) -> bool {
         let Frames { runs, frames } = self.frames;
         while runs.get(self.run).is_some_and(|run| run.span.end <= address) {

@@ -1,4 +1,4 @@
-//! Reads from `/proc/PID/maps` which mappings can be carried past CRIU.
+//! Parses `/proc/PID/maps` to find the mappings that Dray can transfer itself, outside of CRIU.
 
 use std::sync::OnceLock;
 
@@ -6,40 +6,42 @@ use rustix::fs::{MemfdFlags, fstat, major, memfd_create, minor};
 
 use checkpoint_process::ranges::Span;
 
-/// The private anonymous mappings, in ascending order. Mappings that may be the vDSO of an earlier kernel are left out.
+/// Returns the private anonymous mappings in ascending order, except those that may be a previous kernel's
+/// vDSO.
 pub(crate) fn carried(maps: &str) -> Vec<Span> {
     maps.lines().filter_map(mapping).collect()
 }
 
-/// The first mapping with code. CRIU writes a system call to where it begins while it dumps the process, and takes it away again.
+/// Returns the first executable mapping. During a dump, CRIU temporarily writes a syscall instruction at its
+/// start.
 pub(crate) fn first_code(maps: &str) -> Option<Span> {
     maps.lines().filter_map(Line::parse).find(|line| line.permissions.contains('x')).map(|line| line.span)
 }
 
-/// The private mappings of files without code, in ascending order. A page in them that the process has never written to is the
-/// file's.
+/// Returns the private, non-executable file mappings in ascending order. Their pages are file-backed until
+/// the process writes to them.
 pub(crate) fn of_files(maps: &str) -> Vec<Span> {
     maps.lines().filter_map(of_file).collect()
 }
 
 fn of_file(line: &str) -> Option<Span> {
     let Line { span, permissions, inode, .. } = Line::parse(line)?;
-    // Huge pages can't be told from these lines otherwise. CRIU carries them.
+    // Alignment is the only hint of huge pages in these lines. Huge pages are left to CRIU.
     let may_be_huge = span.start.is_multiple_of(HUGE_PAGE_BYTES) && span.end.is_multiple_of(HUGE_PAGE_BYTES);
     let is_ours = permissions.ends_with('p') && !permissions.contains('x') && inode != "0";
     (is_ours && !may_be_huge).then_some(span)
 }
 
-/// Memory that processes share without a file that has a name.
+/// A mapping of anonymous shared memory (`MAP_SHARED | MAP_ANONYMOUS`, memfd or System V).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Segment {
-    /// The inode of the memory, which identifies it while it exists.
+    /// The inode that identifies the shared memory segment while it exists.
     pub(crate) inode: u64,
-    /// The addresses at which a process has mapped it, from its first page on.
+    /// The address range at which the process maps the segment, starting at offset 0.
     pub(crate) span: Span,
 }
 
-/// The mappings of shared memory that begin with its first page and may be written to, in ascending order.
+/// Returns the writable anonymous shared mappings that start at offset 0, in ascending order.
 pub(crate) fn segments(maps: &str) -> Vec<Segment> {
     let Some(number) = device_number() else { return Vec::new() };
     let device = format!("{:02x}:{:02x}", major(number), minor(number));
@@ -57,7 +59,8 @@ fn segment(line: &str, device: &str) -> Option<Segment> {
     is_ours.then_some(Segment { inode: inode.parse().ok()?, span })
 }
 
-/// Whether this is the device to which the kernel assigns all such memory. Shared huge pages are on another device.
+/// Whether `device` is the kernel's internal device for anonymous shared memory. Shared huge pages use a
+/// different device.
 pub(crate) fn is_shared_memory(device: u64) -> bool {
     device_number() == Some(device)
 }
@@ -83,7 +86,7 @@ struct Line<'a> {
     offset: &'a str,
     device: &'a str,
     inode: &'a str,
-    /// The name, which may have spaces.
+    /// The pathname column, which may contain spaces.
     name: &'a str,
 }
 
@@ -109,16 +112,16 @@ const HUGE_PAGE_BYTES: u64 = 2 << 20;
 /// The size of the largest vDSO that any kernel has.
 const VDSO_BYTES: u64 = 16 << 10;
 
-/// Whether a mapping may be the vDSO of an earlier kernel. A process that was moved here keeps it as ordinary memory
-/// without a name, and CRIU has written jumps to this kernel's vDSO into it. Only CRIU knows which mapping that is, and it
-/// may put a real vDSO there on the next kernel. So CRIU carries every mapping that looks like one. Other code of that size
-/// costs CRIU nothing.
+/// Whether a mapping may be the vDSO of a previous kernel. A migrated process keeps its old vDSO as anonymous
+/// memory, which CRIU has patched with jumps to the current vDSO. Only CRIU knows which mapping that is, and
+/// it may put a real vDSO there on the next kernel. So every mapping that looks like one is left to CRIU;
+/// dumping other code of that size is cheap.
 pub fn may_be_old_vdso(permissions: &str, name: &str, span: Span) -> bool {
     permissions == "r-xp" && name.is_empty() && span.bytes() <= VDSO_BYTES
 }
 
-/// Whether a name is that of anonymous memory. Other names in brackets belong to the kernel: `[vdso]`, `[vvar]`,
-/// `[vsyscall]`, `[uprobes]`.
+/// Whether a mapping's name denotes anonymous memory. Other bracketed names are kernel mappings: `[vdso]`,
+/// `[vvar]`, `[vsyscall]`, `[uprobes]`.
 fn is_anonymous(name: &str) -> bool {
     name.is_empty() || name == "[heap]" || name == "[stack]" || name.starts_with("[anon:")
 }

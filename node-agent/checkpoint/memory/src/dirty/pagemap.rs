@@ -1,4 +1,4 @@
-//! Finds out from `/proc/PID/pagemap` which pages are there, and which were written.
+//! Finds present and dirty pages through `/proc/PID/pagemap`.
 
 use std::fs::File;
 use std::io;
@@ -10,16 +10,16 @@ use super::frames::{Frames, Lookup};
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 use checkpoint_process::sys::pagemap::{Region, Scan, category, flag, is_known, known_guard};
 
-/// How many regions are fetched at a time.
+/// Number of regions fetched per `PAGEMAP_SCAN` call.
 const ROOM: usize = 4096;
 
-/// The page map of one process. When the process becomes another program, this still shows the memory that it had.
+/// An open `/proc/PID/pagemap`. After an `exec`, it still refers to the old address space.
 pub(super) struct Pagemap {
     file: File,
     regions: Vec<Region>,
 }
 
-/// Mappings, and the pages in them.
+/// The mappings that a pagemap scan covered, with their present and dirty pages.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) mappings: Ranges,
@@ -33,14 +33,14 @@ impl Pagemap {
         Ok(Self { file, regions: vec![Region::default(); ROOM] })
     }
 
-    /// Adds the pages of `span` as written ones, and returns them.
+    /// Adds all present pages of `span` to `found` as dirty, and returns them.
     pub(super) fn look(&mut self, span: Span, found: &mut Found) -> io::Result<Ranges> {
         let present = self.present(span)?;
         found.add(&present, &present);
         Ok(present)
     }
 
-    /// The pages of `span` that are the process's own.
+    /// Returns the pages of `span` that have private content.
     fn present(&mut self, span: Span) -> io::Result<Ranges> {
         let mut present = Ranges::new();
         if can_scan() {
@@ -56,9 +56,9 @@ impl Pagemap {
         Ok(present)
     }
 
-    /// Adds the pages that the process has written to in a private mapping of a file. Nothing tells whether they have changed
-    /// since: if the kernel were to mark writes there, it would leave marks in place of dropped pages, which look like pages in
-    /// swap.
+    /// Adds the copy-on-write pages of a private file mapping to `found`, as present but not dirty. Writes to
+    /// them aren't tracked: write protection would leave markers in place of discarded pages, and those look
+    /// like swapped pages.
     pub(super) fn look_at_file(&mut self, span: Span, found: &mut Found) -> io::Result<()> {
         let present = self.present(span)?;
         if !present.is_empty() {
@@ -68,8 +68,8 @@ impl Pagemap {
         Ok(())
     }
 
-    /// Adds the pages of `span` and their frames. A page counts as written if it is soft-dirty or in another frame than
-    /// before. The spans of one lookup must ascend.
+    /// Adds the pages of `span` to `found`, and their PFNs to `frames`. A page is dirty if its soft-dirty bit
+    /// is set or its PFN has changed. Spans that share a `before` cursor must be in ascending order.
     pub(super) fn look_soft_dirty(
         &self,
         span: Span,
@@ -90,8 +90,9 @@ impl Pagemap {
         })
     }
 
-    /// Adds the pages of `span`, and protects those that were written. For each page, both happen in one step. Returns
-    /// whether the whole span is registered. If it isn't, nothing is added, though some pages may have been protected.
+    /// Adds the pages of `span` to `found` and write-protects the dirty ones, atomically per page. Returns
+    /// false if part of the span isn't registered with the userfaultfd; nothing is added then, though some
+    /// pages may have been protected.
     pub(super) fn take(&mut self, span: Span, found: &mut Found) -> io::Result<bool> {
         let scan = Scan {
             flags: flag::PROTECT | flag::ALL_REGISTERED,
@@ -120,7 +121,7 @@ impl Pagemap {
             let (found, end) = scan.run(self.file.as_fd(), rest, &mut self.regions)?;
             self.regions[..found].iter().for_each(&mut each);
             if end <= rest.start {
-                return Err(io::Error::other("the scan did not advance"));
+                return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
             }
             rest.start = end;
         }
@@ -135,7 +136,7 @@ impl Found {
     }
 }
 
-/// Whether process `pid` has guard pages in `span`. Always false on a kernel that doesn't tell them.
+/// Whether process `pid` has guard pages in `span`. Always false on kernels that don't report guard pages.
 pub(super) fn has_guards(pid: i32, span: Span) -> io::Result<bool> {
     let guard = known_guard();
     if guard == 0 {
@@ -147,7 +148,8 @@ pub(super) fn has_guards(pid: i32, span: Span) -> io::Result<bool> {
     Ok(found > 0)
 }
 
-/// Finds the pages that are the process's own and have content: neither a file's, nor the page of zeros, nor guard pages.
+/// Builds a `PAGEMAP_SCAN` query for pages with private content, which excludes file-backed pages, the zero
+/// page and guard pages.
 fn present_pages() -> Scan {
     let unwanted = category::FILE | category::ZERO | known_guard();
     Scan {

@@ -1,4 +1,4 @@
-//! Identifies processes, and finds those whose memory can't be carried.
+//! Identifies processes, and detects those whose memory must be left to CRIU.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -10,25 +10,25 @@ use procfs::process::Stat;
 
 use checkpoint_process::sys::process::compare_memory;
 
-/// What tells a process from all others that have or had the same process id.
+/// Identifies a process across PID reuse and `exec`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// As the container numbers it.
+    /// PID in the container's PID namespace.
     pub(super) process: u32,
     started: u64,
-    /// The address at which its first stack began. It changes when the process becomes another program.
+    /// Start address of the main stack, which changes on `exec`.
     stack: u64,
 }
 
 impl Identity {
-    /// Returns nothing for a process that has no memory, or whose memory isn't carried.
+    /// Reads the identity of process `pid`. Returns `None` for a zombie or a process that isn't 64-bit.
     pub(super) fn read(pid: i32) -> io::Result<Option<Self>> {
         let stat = fs::read(format!("/proc/{pid}/stat"))?;
         let Some(identity) = Self::parse(&stat, number_inside(pid)?) else { return Ok(None) };
         Ok(is_64_bit(pid)?.then_some(identity))
     }
 
-    /// Parses the process's `stat`.
+    /// Parses the content of `/proc/PID/stat`. `process` is the container PID.
     fn parse(stat: &[u8], process: Option<u32>) -> Option<Self> {
         let stat = Stat::from_read(stat).ok()?;
         let identity = Self { process: process?, started: stat.starttime, stack: stat.startstack };
@@ -36,20 +36,20 @@ impl Identity {
     }
 }
 
-/// The process's number in its own pid namespace.
+/// Translates a host PID to the PID in the process's own PID namespace.
 pub fn number_inside(pid: i32) -> io::Result<Option<u32>> {
-    // The first line has the process's name, which may hold any bytes.
+    // The first line holds the process name, which need not be valid UTF-8.
     let status = fs::read(format!("/proc/{pid}/status"))?;
     Ok(parse_number_inside(&String::from_utf8_lossy(&status)))
 }
 
-/// The last number of `NSpid` (`proc_pid_status(5)`).
+/// Returns the last PID in the `NSpid` line (`proc_pid_status(5)`).
 fn parse_number_inside(status: &str) -> Option<u32> {
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
     numbers.split_ascii_whitespace().next_back()?.parse().ok()
 }
 
-/// Whether the process's program is a 64-bit one. At the target, others can't be made to make calls.
+/// Whether the process runs a 64-bit executable. Syscall injection on the target works only for those.
 fn is_64_bit(pid: i32) -> io::Result<bool> {
     const CLASS_64: u8 = 2;
     let mut header = [0; 5];
@@ -57,12 +57,12 @@ fn is_64_bit(pid: i32) -> io::Result<bool> {
     Ok(header == [0x7f, b'E', b'L', b'F', CLASS_64])
 }
 
-/// The processes that share their address space with another one of them.
+/// Returns the processes in `pids` that share their address space with another process in `pids`.
 pub fn sharing(pids: &[i32]) -> BTreeSet<i32> {
     let mut alone: Vec<i32> = Vec::new();
     let mut sharing = BTreeSet::new();
     for pid in pids {
-        // A process that can't be compared has ended.
+        // If the comparison fails, the process has exited.
         match search(&alone, *pid) {
             Some(Ok(at)) => sharing.extend([*pid, alone[at]]),
             Some(Err(at)) => alone.insert(at, *pid),
@@ -72,7 +72,8 @@ pub fn sharing(pids: &[i32]) -> BTreeSet<i32> {
     sharing
 }
 
-/// The place of the process's address space in the ordered list, or the place where it belongs.
+/// Binary-searches `ordered` for the address space of `pid`, like `slice::binary_search`. Returns `None` if a
+/// comparison fails.
 fn search(ordered: &[i32], pid: i32) -> Option<Result<usize, usize>> {
     let (mut from, mut to) = (0, ordered.len());
     while from < to {
@@ -108,7 +109,8 @@ mod tests {
         assert!(Identity::read(me).unwrap().is_some());
         let mut child = std::process::Command::new("sleep").arg("9").spawn().unwrap();
         let other = child.id().cast_signed();
-        // It has our memory until it is another program, which the kernel tells us a moment too early.
+        // The child shares our address space until its `exec` completes, and `spawn` returns slightly before
+        // that.
         let is_alone = (0..1000).any(|_| {
             std::thread::yield_now();
             sharing(&[other, me]).is_empty()

@@ -13,62 +13,59 @@ use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 /// The size of a page in bytes.
 pub(super) const PAGE: usize = size(PAGE_BYTES);
 
-/// How many bytes are copied at a time.
+/// Maximum number of bytes per read.
 const BATCH: u64 = 1 << 20;
 
-/// How many ranges are copied at a time (`IOV_MAX`).
+/// Maximum number of ranges per read (`IOV_MAX`).
 const PARTS: usize = 1024;
 
-/// The content of most unused pages.
+/// An all-zero page, for comparison.
 const ZEROS: [u8; PAGE] = [0; PAGE];
 
-/// Neighbouring pages.
+/// A run of contiguous pages and their content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageBatch<'a> {
     /// The address of the first page.
     pub address: u64,
-    /// The content of the pages. Only in mappings of files some may be all zeros.
+    /// The content of the pages. All-zero pages occur only in file mappings.
     pub bytes: &'a [u8],
 }
 
 impl<'a> PageBatch<'a> {
-    /// Each page with its address.
+    /// Iterates over the address and content of each page.
     pub(super) fn pages(self) -> impl Iterator<Item = (u64, &'a [u8])> {
         (self.address..).step_by(PAGE).zip(self.bytes.chunks_exact(PAGE))
     }
 }
 
-/// What happened to the pages that were asked for.
+/// The outcome of [`read_pages`] for each requested page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Read {
-    /// The pages that were handed to the caller.
+    /// The pages that were passed to the sink.
     pub delivered: Ranges,
-    /// The pages that are all zeros. The target must not have them.
+    /// The all-zero pages, which weren't passed to the sink. The target must discard any copy it has.
     pub zero: Ranges,
-    /// The pages that can't be read. If the process runs, they aren't mapped any more: tell the tracker
-    /// ([`super::Tracker::owe`]). If it is frozen, that is an error.
+    /// The pages that couldn't be read. In a running process they were unmapped meanwhile: pass them to
+    /// [`super::Tracker::owe`]. In a frozen process they indicate an error.
     pub unread: Ranges,
 }
 
-/// Why pages can't be copied.
+/// An error from [`read_pages`].
 #[derive(Debug, Error)]
 pub enum ReadError<E> {
-    /// The process's memory can't be read.
-    #[error("read the memory of process {pid}")]
+    #[error("failed to read the memory of process {pid}")]
     Process {
-        /// The process.
         pid: i32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// The caller refuses the pages.
-    #[error("hand over pages")]
+    /// The caller's sink returned an error.
+    #[error("failed to deliver memory pages")]
     Sink(#[source] E),
 }
 
 impl<E> ReadError<E> {
-    /// Whether the pages can't be copied because the process has ended.
+    /// Whether the read failed because the process has exited.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         match self {
@@ -78,17 +75,17 @@ impl<E> ReadError<E> {
     }
 }
 
-/// Whether this is an error that the kernel gives for a process that has ended.
+/// Whether an I/O error means that the process has exited.
 pub(super) fn is_of_ended(cause: &io::Error) -> bool {
     matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
         || cause.raw_os_error() == Some(libc::ESRCH)
 }
 
-/// Copies pages of process `pid` (its id on this machine) to `sink`. In the mappings `files`, zeros are content, too: the
-/// file may have something else there.
+/// Copies `pages` of the process with host PID `pid` to `sink`. Zero pages are skipped, except in the file
+/// mappings `files`, where the underlying file may have different content.
 ///
 /// # Errors
-/// When the process has ended, or `sink` fails.
+/// Fails if the process has exited or `sink` fails.
 pub fn read_pages<E>(
     pid: i32,
     pages: &Ranges,
@@ -114,13 +111,13 @@ pub fn read_pages<E>(
     Ok(read)
 }
 
-/// Cuts a range into parts that fit a batch.
+/// Splits a range into pieces of at most [`BATCH`].
 fn pieces(span: Span) -> impl Iterator<Item = Span> {
     let starts = (span.start..span.end).step_by(size(BATCH));
     starts.map(move |start| Span { start, end: span.end.min(start + BATCH) })
 }
 
-/// The kinds of pages that are told apart.
+/// Classification of a page after a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Content,
@@ -154,7 +151,7 @@ impl Read {
     }
 }
 
-/// The pages of `span` in runs of one kind. `content` begins with the content of the first page.
+/// Groups the pages of `span` into runs of the same kind. `content` starts at the span's first page.
 fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(Kind, Span)> {
     let mut runs: Vec<(Kind, Span)> = Vec::new();
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(content.chunks_exact(PAGE)) {
@@ -178,7 +175,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Copies the ranges into the buffer, one behind the other. Returns the pages that can't be read.
+    /// Reads the ranges into the buffer, back to back. Returns the unreadable pages.
     fn fill(&mut self, batch: &[Span]) -> io::Result<Ranges> {
         let total: usize = batch.iter().map(|span| size(span.bytes())).sum();
         let remote: Vec<RemoteIoVec> = batch
@@ -188,7 +185,7 @@ impl Reader {
         let mut local = [IoSliceMut::new(&mut self.buffer[..total])];
         let mut unread = Ranges::new();
         if process_vm_readv(Pid::from_raw(self.pid), &mut local, &remote) != Ok(total) {
-            // A page is protected or gone. Reading through the file ignores protection.
+            // A page is protected or unmapped. Reads from `/proc/PID/mem` ignore page protection.
             let mut rest = self.buffer.as_mut_slice();
             for span in batch {
                 let (into, behind) = rest.split_at_mut(size(span.bytes()));
@@ -200,7 +197,7 @@ impl Reader {
     }
 }
 
-/// Copies a range, page by page if some of it can't be read.
+/// Reads a range from `/proc/PID/mem`, falling back to single pages if part of it is unreadable.
 fn copy(memory: &File, span: Span, into: &mut [u8], unread: &mut Ranges) -> io::Result<()> {
     if memory.read_exact_at(into, span.start).is_ok() {
         return Ok(());
@@ -217,7 +214,7 @@ fn copy(memory: &File, span: Span, into: &mut [u8], unread: &mut Ranges) -> io::
     Ok(())
 }
 
-/// Converts an address or size to what this machine's memory is indexed by.
+/// Converts an address or size to `usize`.
 #[expect(clippy::cast_possible_truncation, reason = "this crate is for 64-bit machines")]
 const fn size(bytes: u64) -> usize {
     bytes as usize

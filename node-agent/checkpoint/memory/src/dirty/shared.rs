@@ -1,11 +1,12 @@
-//! Memory that processes share without a file that has a name.
+//! Change detection for anonymous shared memory.
 //!
-//! The kernel doesn't tell which of its pages were written. The marks of a process are gone when the process ends, and a
-//! write through a descriptor leaves no mark. So each scan reads all of this memory, and compares each page with the
-//! checksum of what the target has.
+//! The kernel can't report which shared pages are dirty: a process's dirty bits disappear when it exits, and
+//! a write through a file descriptor sets none. So each scan reads all shared memory and compares each page
+//! with the checksum of the target's copy.
 //!
-//! One process carries a segment for all others. It is the first that may write to the segment, has mapped all of it, and
-//! has no guard pages in it, which it could neither read nor write. If there is no such process, CRIU carries the segment.
+//! Each segment is transferred through a single process: the first that has mapped all of it writable and has
+//! no guard pages in it (those can be neither read nor written). If there is no such process, the segment is
+//! left to CRIU.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,28 +27,28 @@ use super::{ProcessScan, ScanError};
 use checkpoint_process::bounded;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 
-/// How many pages are read at a time: as many as fit a processor's cache.
+/// Number of pages per read, chosen to fit in the CPU cache.
 const PIECE: usize = 64;
 
-/// The shared memory of one container.
+/// The anonymous shared memory segments of one container.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
-    /// The segments by their inodes.
+    /// Keyed by inode.
     segments: BTreeMap<u64, Segment>,
 }
 
-/// A segment, and the process that carries it.
+/// A shared memory segment, and the process through which it is transferred.
 #[derive(Debug)]
 struct Segment {
     pid: i32,
-    /// The addresses that the segment has in that process.
+    /// The segment's address range in process `pid`.
     span: Span,
-    /// The checksums of the pages that the target has.
+    /// Checksums of the target's copies of the pages.
     sums: SparseSums,
 }
 
-/// Checksums by the numbers of their pages, in groups of [`PIECE`] pages. Holes take no room: a segment of many terabytes costs
-/// its container nothing.
+/// Page checksums, keyed by page index in groups of [`PIECE`]. Holes take no space, because a container can
+/// create a sparse segment of many terabytes at no cost.
 #[derive(Debug, Default)]
 struct SparseSums(BTreeMap<usize, Box<[u64; PIECE]>>);
 
@@ -60,7 +61,7 @@ impl SparseSums {
         &mut self.0.entry(page / PIECE).or_insert_with(|| Box::new([nothing(); PIECE]))[page % PIECE]
     }
 
-    /// Notes that the target has nothing in these pages.
+    /// Records that the target has no data for `pages`.
     fn clear(&mut self, pages: Range<usize>) {
         let mut empty = Vec::new();
         for (number, group) in self.0.range_mut(pages.start / PIECE..pages.end.div_ceil(PIECE)) {
@@ -73,13 +74,14 @@ impl SparseSums {
 }
 
 impl Shared {
-    /// Finds the processes that carry the shared memory, and adds its mappings to their results.
+    /// Picks the process through which each segment is transferred, and adds the segment's mapping to that
+    /// process's scan result.
     pub(super) fn find(&mut self, processes: &mut [ProcessScan]) {
         let mut before = std::mem::take(&mut self.segments);
         let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
         processes.sort_unstable_by_key(|found| found.process);
         for found in processes {
-            // If the mappings can't be read, the process has ended, or CRIU carries what it shares.
+            // If the mappings are unreadable, the process has exited or its shared memory is left to CRIU.
             let maps = bounded::text(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
             for mapped in segments(&maps) {
                 if self.segments.contains_key(&mapped.inode) {
@@ -101,8 +103,8 @@ impl Shared {
         }
     }
 
-    /// Compares the shared memory with what the target has, and adds its pages to the results. Returns how long that took. If
-    /// `is_exact`, it must be possible.
+    /// Compares shared memory with the target's checksums, adds the present and dirty pages to `processes`,
+    /// and returns the time taken. Read errors are ignored unless `is_exact` (the container is frozen).
     pub(super) fn compare(
         &mut self,
         processes: &mut [ProcessScan],
@@ -113,14 +115,14 @@ impl Shared {
             let Some(found) = processes.iter_mut().find(|found| found.pid == segment.pid) else { continue };
             match segment.scan(found) {
                 Err(cause) if is_exact => return Err(ScanError::Process { pid: segment.pid, cause }),
-                // The process has ended, and the next scan finds another one.
+                // The process has exited. The next scan picks another one for the segment.
                 Ok(()) | Err(_) => {}
             }
         }
         Ok(began.elapsed())
     }
 
-    /// Notes that the target has these pages now.
+    /// Records the checksums of shared pages that were sent to the target.
     pub(super) fn sent(&mut self, pid: i32, batch: PageBatch<'_>) {
         for (address, page) in batch.pages() {
             if let Some(known) = self.sum_at(pid, address) {
@@ -129,7 +131,7 @@ impl Shared {
         }
     }
 
-    /// Notes that the target has no page there now.
+    /// Records that `pages` are zero (absent) on the target.
     pub(super) fn sent_nothing(&mut self, pid: i32, pages: &Ranges) {
         for address in pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             if let Some(sum) = self.sum_at(pid, address) {
@@ -148,7 +150,7 @@ impl Shared {
 }
 
 impl Segment {
-    /// The memory, and how many pages it has.
+    /// Opens the segment through `/proc/PID/map_files`, and returns it with its size in pages.
     fn open(&self) -> io::Result<(File, usize)> {
         let Span { start, end } = self.span;
         let file = File::open(format!("/proc/{}/map_files/{start:x}-{end:x}", self.pid))?;
@@ -156,13 +158,13 @@ impl Segment {
         Ok((file, pages))
     }
 
-    /// Whether the segment's process can carry all of it.
+    /// Whether the process maps the whole segment, without guard pages.
     fn can_be_carried(&self) -> io::Result<bool> {
         let (_, pages) = self.open()?;
         Ok(pages <= number(self.span.bytes()) && !has_guards(self.pid, self.span)?)
     }
 
-    /// Compares the segment with what the target has, and adds its pages to what was found in its process.
+    /// Compares the segment with the target's checksums, and adds its present and dirty pages to `found`.
     fn scan(&mut self, found: &mut ProcessScan) -> io::Result<()> {
         let (file, pages) = self.open()?;
         // The file may have grown beyond the mapping since the segment was found.
@@ -180,7 +182,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Adds the pages to `written` that differ from the target's.
+    /// Adds those of `pages` whose checksum differs from the target's to `written`.
     fn compare(&self, file: &File, pages: Range<usize>, written: &mut Ranges) -> io::Result<()> {
         let mut buffer = vec![0; PIECE * PAGE];
         for first in pages.clone().step_by(PIECE) {
@@ -202,18 +204,18 @@ impl Segment {
     }
 }
 
-/// The checksum of a page. Two different pages have the same one with a chance of 2^-64.
+/// Returns the checksum of a page. The collision probability is 2^-64.
 pub(super) fn sum(page: &[u8]) -> u64 {
     XxHash3_64::oneshot(page)
 }
 
-/// The checksum of a page of zeros. It stands for pages that the target doesn't have.
+/// Returns the checksum of a zero page, which also represents a page that the target doesn't have.
 pub(super) fn nothing() -> u64 {
     static NOTHING: OnceLock<u64> = OnceLock::new();
     *NOTHING.get_or_init(|| sum(&[0; PAGE]))
 }
 
-/// The next pages of the file that have content.
+/// Returns the first data extent of the file in `within`, as page indices.
 fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize>>> {
     let seek = |from: SeekFrom| match seek(file, from) {
         Ok(offset) => Ok(Some(offset)),
@@ -226,7 +228,7 @@ fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize
     Ok(Some(data).filter(|data| !data.is_empty()))
 }
 
-/// Reads from the file. Behind the file's end there are zeros.
+/// Fills `buffer` from the file at `offset`, padding with zeros past the end of the file.
 fn read(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     let mut filled = 0;
     while filled < buffer.len() {

@@ -1,4 +1,4 @@
-//! Compares pages with what the target has, where no mark of the kernel tells whether they have changed.
+//! Detects changed pages by checksum, for memory in which the kernel doesn't track writes.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -9,42 +9,43 @@ use super::read::{PAGE, PageBatch, read_pages};
 use super::shared::{nothing, sum};
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 
-/// The checksums of what the target has of one process's pages, by their addresses.
+/// Checksums of the target's copies of one process's pages, keyed by address.
 #[derive(Debug, Default)]
 pub(super) struct Sums(BTreeMap<u64, u64>);
 
 impl Sums {
-    /// Notes that the target has these pages now.
+    /// Records the checksums of pages that were sent to the target.
     pub(super) fn sent<'a>(&mut self, pages: impl Iterator<Item = (u64, &'a [u8])>) {
         self.0.extend(pages.map(|(address, page)| (address, sum(page))));
     }
 
-    /// Notes that the target has nothing in these pages now.
+    /// Records that `pages` are zero (absent) on the target.
     pub(super) fn sent_nothing(&mut self, pages: &Ranges) {
         self.0.extend(addresses(pages).map(|address| (address, nothing())));
     }
 
-    /// Those of these pages of a process that aren't as the target has them. All others are forgotten.
+    /// Returns those of `pages` that differ from the target's copy. Drops the checksums of addresses outside
+    /// `pages`.
     pub(super) fn changed(&mut self, pid: i32, pages: &Ranges) -> Ranges {
         self.0.retain(|address, _| pages.contains(*address));
         if pages.is_empty() {
             return Ranges::new();
         }
-        // The container may stand still meanwhile, so all processors help.
+        // The container may be frozen during the comparison, so use all CPUs.
         let workers = thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let spans: Vec<Span> = pages.iter().collect();
         let same = thread::scope(|scope| {
             let parts = spans.chunks(spans.len().div_ceil(workers).max(1));
             let same = |part: &[Span]| self.same(pid, &part.iter().copied().collect());
             let parts: Vec<_> = parts.map(|part| scope.spawn(move || same(part))).collect();
-            // What a thread couldn't compare counts as changed.
+            // If a thread fails, its pages count as changed.
             let parts = parts.into_iter().filter_map(|part| part.join().ok());
             parts.fold(Ranges::new(), |all, part| all.union(&part))
         });
         pages.subtract(&same)
     }
 
-    /// Those of these pages that are as the target has them.
+    /// Returns those of `pages` that match the target's copy.
     fn same(&self, pid: i32, pages: &Ranges) -> Ranges {
         let mut same = Ranges::new();
         let mut compare = |address: u64, content: u64| {
@@ -56,7 +57,7 @@ impl Sums {
             batch.pages().for_each(|(address, page)| compare(address, sum(page)));
             Ok::<(), Infallible>(())
         };
-        // If the process has ended, the next scan won't find it any more.
+        // If the process has exited, the next scan omits it.
         if let Ok(read) = read_pages(pid, pages, &Ranges::new(), &mut take) {
             addresses(&read.zero).for_each(|address| compare(address, nothing()));
         }
@@ -76,7 +77,7 @@ mod tests {
         Ranges::from_iter([Span { start: number << 12, end: (number + 1) << 12 }])
     }
 
-    /// A device can write to a page without a mark, and only the content tells.
+    /// A device can write to a page without marking it dirty, so only the content reveals the change.
     #[test]
     fn only_what_differs_from_the_targets_pages_has_changed() {
         let mut memory = vec![0_u8; 4 * PAGE];
@@ -87,7 +88,7 @@ mod tests {
         let (mut sums, own) = (Sums::default(), std::process::id().cast_signed());
         memory[offset] = 1;
         memory[offset + PAGE] = 2;
-        assert_eq!(sums.changed(own, &all), all, "the target has none of them");
+        assert_eq!(sums.changed(own, &all), all, "the target has no pages yet");
         let mut send = |batch: PageBatch<'_>| {
             sums.sent(batch.pages());
             Ok::<(), Infallible>(())

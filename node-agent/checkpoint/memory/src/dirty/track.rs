@@ -1,4 +1,4 @@
-//! The scans of a whole container.
+//! Dirty-page scans across all processes of a container.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -26,36 +26,34 @@ impl Tracker {
         }
     }
 
-    /// Also tracks the pages that processes have written to in private mappings of files.
+    /// Also tracks copy-on-write pages in private file mappings.
     #[must_use]
     pub fn with_files(self) -> Self {
         Self { with_files: true, ..self }
     }
 
-    /// The private mappings of files in a process, if they are tracked.
+    /// Returns the private file mappings of process `pid`, or an empty set if they aren't tracked.
     #[must_use]
     pub fn files(&self, pid: i32) -> Ranges {
         self.tracked.get(&pid).map(|tracked| tracked.files.clone()).unwrap_or_default()
     }
 
-    /// Finds the pages that are there, and those that have changed since the last scan. The first scan reports all pages as
-    /// changed. The container may run or be frozen. If it was frozen before the scan began, the result is exact and
-    /// complete. The first scan takes [`UNDER_WAY`] longer if a process reads files past the page cache.
+    /// Finds the present pages, and those dirtied since the last scan. The first scan reports all pages as
+    /// dirty, and takes [`UNDER_WAY`] longer if a process uses direct I/O. The container may be running or
+    /// frozen; if it was frozen before the scan started, the result is exact and complete.
     ///
     /// # Errors
-    /// When the processes can't be listed, or a frozen process can't be scanned. A process that ends meanwhile is left out.
+    /// Fails if the processes can't be listed, or a frozen process can't be scanned. Processes that exit
+    /// during the scan are omitted.
     pub fn scan(&mut self) -> Result<Scan, ScanError> {
         let mut scan = self.look()?;
         self.compare(&mut scan)?;
         Ok(scan)
     }
 
-    /// The quick part of a scan: what the kernel's marks tell. [`Tracker::compare`] has to follow; else the next scan reports the
-    /// same pages again. If the container was frozen when this began, its processes must stand still until then, but CRIU may
-    /// dump them meanwhile.
-    ///
-    /// # Errors
-    /// Those of [`Tracker::scan`].
+    /// Runs the fast first phase of a scan, which collects the kernel's dirty bits. Call [`Tracker::compare`]
+    /// next, or the following scan reports the same pages again. If the container was frozen, it must stay
+    /// frozen until then, but CRIU may dump it meanwhile.
     pub fn look(&mut self) -> Result<Scan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
@@ -74,7 +72,7 @@ impl Tracker {
                     scan.processes.push(found);
                 }
                 Err(cause) if frozen => return Err(ScanError::Process { pid, cause }),
-                // The process has just ended.
+                // The process has just exited.
                 Err(_) => {}
             }
         }
@@ -90,10 +88,11 @@ impl Tracker {
         Ok(scan)
     }
 
-    /// The slow part of a scan: adds the pages that have changed without a mark. All that may be such pages are read.
+    /// Runs the slow second phase of a scan, which reads and checksums all pages whose writes the kernel
+    /// doesn't track, and adds the changed ones to `scan`.
     ///
     /// # Errors
-    /// When shared memory of a frozen container can't be read.
+    /// Fails if the shared memory of a frozen container can't be read.
     pub fn compare(&mut self, scan: &mut Scan) -> Result<(), ScanError> {
         self.ended.clear();
         for found in &mut scan.processes {
@@ -108,14 +107,16 @@ impl Tracker {
         Ok(())
     }
 
-    /// Has the next scan report these pages of a process as written again, because they could not be read.
+    /// Makes the next scan report `pages` of process `pid` as dirty again. Used for pages that couldn't be
+    /// read.
     pub fn owe(&mut self, pid: i32, pages: &Ranges) {
         if let Some(tracked) = self.tracked.get_mut(&pid) {
             tracked.owed = tracked.owed.union(pages);
         }
     }
 
-    /// Notes that the target has these pages of a process now. Shared memory is compared with them.
+    /// Records that pages of process `pid` were sent to the target, so that later scans can compare checksums
+    /// against them.
     pub fn sent(&mut self, pid: i32, batch: PageBatch<'_>) {
         self.shared.sent(pid, batch);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
@@ -123,7 +124,7 @@ impl Tracker {
         }
     }
 
-    /// Notes that the target has nothing in these pages of a process now. They are zeros.
+    /// Records that `pages` of process `pid` are zero, and therefore absent on the target.
     pub fn sent_nothing(&mut self, pid: i32, pages: &Ranges) {
         self.shared.sent_nothing(pid, pages);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
@@ -131,8 +132,8 @@ impl Tracker {
         }
     }
 
-    /// Waits for reads under way after the first scan. Otherwise all memory, which counts as written at first, would be
-    /// sent once more.
+    /// Waits for in-flight direct I/O reads after the first scan. Otherwise all memory, which initially
+    /// counts as dirty, would be sent a second time.
     fn await_reads(&mut self) {
         let mut recent = self.tracked.values_mut().map(|tracked| &mut tracked.recent);
         if recent.any(|recent| !recent.is_empty()) {
@@ -158,9 +159,11 @@ impl Tracker {
         }
         tracked.unmarked = tracked.unmarked.union(&tracked.recent.again(began)).union(&tracked.files);
         let written = found.written.union(&tracked.owed.intersect(&found.present));
-        // The kernel's marks are gone. Until somebody makes use of this scan, only this knows of them.
+        // The scan has cleared the kernel's dirty bits, so remember the pages until `compare` completes the
+        // scan.
         tracked.owed = written.clone();
-        // If a process had such a read under way when its pages were protected, it still has it now, or the read is over.
+        // A direct read that was in flight when the pages were protected has either completed or is still
+        // detectable now.
         if !frozen && reads_directly(pid) {
             tracked.recent.found(Instant::now(), found.written);
         }

@@ -1,4 +1,4 @@
-//! The memory of one process that is tracked.
+//! Dirty-page tracking for a single process.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,30 +15,30 @@ use checkpoint_process::inject::{InjectError, halted, visit_by_child};
 use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::protect;
 
-/// How often protecting pages is tried again when the process's mappings have changed meanwhile.
+/// Maximum number of attempts to write-protect pages while the process's mappings are changing.
 const ATTEMPTS: u32 = 8;
 
-/// A process that is tracked.
+/// The dirty-tracking state of one process.
 #[derive(Debug)]
 pub(super) struct Tracked {
     pub(super) identity: Identity,
-    /// Whether somebody has made use of a scan of it.
+    /// Whether a completed scan has already reported this process.
     pub(super) is_known: bool,
-    /// The process's userfaultfd, once it has made one. When it is closed, all mappings are as they were.
+    /// The userfaultfd created in the process for write protection. Closing it unregisters all mappings.
     protection: Option<OwnedFd>,
-    /// Mappings that can't be registered here, and could not be at the target.
+    /// Mappings that can't be registered with a userfaultfd, here or on the target.
     special: Ranges,
-    /// The frames that its pages were in at the last scan for soft-dirty bits.
+    /// The PFNs of the process's pages at the last soft-dirty scan.
     frames: Frames,
-    /// Pages that the next scan has to report as written.
+    /// Pages that the next scan must report as dirty.
     pub(super) owed: Ranges,
-    /// Pages to which a device may still write.
+    /// Pages that an in-flight direct I/O read may still write to.
     pub(super) recent: Recent,
-    /// Pages that may have changed without a mark, and weren't compared since.
+    /// Pages that may have changed without being marked dirty, and still await a checksum comparison.
     pub(super) unmarked: Ranges,
-    /// The private mappings of files, if they are tracked.
+    /// The private file mappings, if they are tracked.
     pub(super) files: Ranges,
-    /// What the target has of the pages of which no mark tells whether they have changed.
+    /// Checksums of the target's copies of pages whose writes the kernel doesn't track.
     pub(super) sums: Sums,
 }
 
@@ -58,7 +58,7 @@ impl Tracked {
         }
     }
 
-    /// Adds the pages that the process has written to in private mappings of files.
+    /// Adds the copy-on-write pages of the process's private file mappings to `found`.
     pub(super) fn look_at_files(&mut self, pid: i32, found: &mut Found) -> io::Result<()> {
         let files = maps::of_files(&bounded::text(format!("/proc/{pid}/maps"))?);
         let mut pagemap = Pagemap::open(pid)?;
@@ -67,22 +67,22 @@ impl Tracked {
         Ok(())
     }
 
-    /// Notes that the target has these pages now.
+    /// Records the checksums of sent pages that later scans may need to compare.
     pub(super) fn sent(&mut self, batch: PageBatch<'_>) {
-        // A batch may begin in other memory, and go on into a mapping of a file.
+        // A batch may start in anonymous memory and continue into a file mapping.
         let (all, files) = (!self.recent.is_empty(), &self.files);
         self.sums.sent(batch.pages().filter(|(address, _)| all || files.contains(*address)));
     }
 
-    /// Notes that the target has nothing in these pages now.
+    /// Records that `pages` are zero (absent) on the target.
     pub(super) fn sent_nothing(&mut self, pages: &Ranges) {
         if !self.recent.is_empty() {
             self.sums.sent_nothing(pages);
         }
     }
 
-    /// Scans the process's memory, and has the kernel mark what is written from now on. Returns nothing if the memory can't
-    /// be carried.
+    /// Scans the process's memory and rearms dirty tracking. Returns `None` if the memory must be left to
+    /// CRIU.
     pub(super) fn scan(
         &mut self,
         engine: Engine,
@@ -94,7 +94,7 @@ impl Tracked {
             Engine::WriteProtect if frozen || self.begin(pid) => self.scan_protected(pid).map(Some),
             Engine::WriteProtect => Ok(None),
             Engine::SoftDirty if fresh => {
-                // What is written from here on gets a bit. What is there already counts as written anyway.
+                // Later writes set a soft-dirty bit. Pages that are already present count as dirty anyway.
                 entries::clear(pid)?;
                 self.look_soft_dirty(pid).map(Some)
             }
@@ -114,8 +114,9 @@ impl Tracked {
         Ok(found)
     }
 
-    /// Scans for soft-dirty bits. Nothing may be written between reading and clearing the bits, so the process is stopped
-    /// for that. If it can't be stopped, its bits aren't cleared, and the next scan reports the same pages again.
+    /// Reads and clears the soft-dirty bits. The process is stopped meanwhile, because a write between the
+    /// two steps would be lost. If it can't be stopped, the bits aren't cleared and the next scan reports the
+    /// same pages again.
     fn scan_soft_dirty(&mut self, pid: i32, frozen: bool) -> io::Result<Found> {
         if frozen {
             return self.look_soft_dirty(pid);
@@ -139,7 +140,8 @@ impl Tracked {
         Ok(found)
     }
 
-    /// Has the process make its userfaultfd, if it has none yet. Returns whether its memory may be carried.
+    /// Creates a userfaultfd in the process if it has none yet. Returns false if the process's memory must be
+    /// left to CRIU.
     fn begin(&mut self, pid: i32) -> bool {
         if self.protection.is_some() {
             return true;
@@ -147,13 +149,13 @@ impl Tracked {
         match make_protection(pid) {
             Ok(protection) => self.protection = Some(protection),
             Err(InjectError::NotNative { .. }) => return false,
-            // The next scan tries again.
+            // The next scan retries.
             Err(_) => {}
         }
         true
     }
 
-    /// Scans one mapping. Returns whether it is carried.
+    /// Scans one mapping. Returns false if the mapping must be left to CRIU.
     fn scan_mapping(&mut self, span: Span, pagemap: &mut Pagemap, found: &mut Found) -> io::Result<bool> {
         if self.protection.is_some() && pagemap.take(span, found)? {
             return Ok(true);
@@ -170,8 +172,8 @@ impl Tracked {
         Ok(true)
     }
 
-    /// Registers a new mapping. Without a userfaultfd the mapping stays as it is, and also if the process has become
-    /// another program.
+    /// Registers a new mapping with the userfaultfd. Returns false if that isn't possible, for example
+    /// without a userfaultfd or after an `exec`.
     fn register(&mut self, span: Span) -> bool {
         let Some(uffd) = &self.protection else { return false };
         match protect::register(uffd.as_fd(), span) {
@@ -181,7 +183,7 @@ impl Tracked {
             }
             Err(cause) => {
                 match cause.raw_os_error() {
-                    // The mapping is of a kind that can't be registered, or is registered with somebody else's userfaultfd.
+                    // The mapping's type is unsupported, or it is registered with another userfaultfd.
                     Some(libc::EINVAL | libc::EBUSY) => self.special.insert(span),
                     Some(libc::ESRCH) => self.protection = None,
                     _ => {}
@@ -191,8 +193,8 @@ impl Tracked {
         }
     }
 
-    /// Protects these pages. The next scan can't do that: before Linux 6.13, a page that was moved here may look protected
-    /// without being so. A page that doesn't get protected counts as written again.
+    /// Write-protects `pages`. This can't be left to the next scan: before Linux 6.13, a remapped page may
+    /// appear protected when it isn't. A page that stays unprotected is reported as dirty again.
     fn protect(&self, pages: &Ranges) {
         let Some(uffd) = &self.protection else { return };
         for span in pages.iter() {
@@ -205,14 +207,14 @@ impl Tracked {
     }
 }
 
-/// The mappings whose pages can be read even while CRIU dumps the process.
+/// Returns the private anonymous mappings that are safe to read while CRIU dumps the process.
 fn mappings(pid: i32) -> io::Result<Vec<Span>> {
     let maps = bounded::text(format!("/proc/{pid}/maps"))?;
     let first_code = maps::first_code(&maps);
     Ok(maps::carried(&maps).into_iter().filter(|span| Some(*span) != first_code).collect())
 }
 
-/// Reports all pages as written.
+/// Reports all present pages as dirty.
 fn scan_all(pid: i32) -> io::Result<Found> {
     let mut found = Found::default();
     let mut pagemap = Pagemap::open(pid)?;
@@ -227,11 +229,11 @@ fn make_protection(pid: i32) -> Result<OwnedFd, InjectError> {
     let flags = protect::MAKE_FLAGS.cast_unsigned().into();
     visit_by_child(pid, |visit| {
         let number = visit.call(libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
-        let number = visit.trace("make a userfaultfd", i32::try_from(number).map_err(io::Error::other))?;
+        let number = visit.trace("create a userfaultfd", i32::try_from(number).map_err(io::Error::other))?;
         let uffd = visit.fetch(number);
         visit.close(number)?;
         let uffd = uffd?;
-        visit.trace("begin write protection", protect::begin(uffd.as_fd()))?;
+        visit.trace("enable write protection", protect::begin(uffd.as_fd()))?;
         Ok(uffd)
     })
 }

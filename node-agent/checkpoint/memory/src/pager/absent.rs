@@ -1,11 +1,12 @@
-//! Keeps account of pages that the store lacks, because they are still at the source. Decisions only.
+//! Tracks the pages that the page store lacks during a post-copy migration, because they are still on the
+//! source. Does no I/O.
 //!
-//! An absent page has its room in the store, like any other page. If its process moves it or forks meanwhile,
-//! [`super::space`] takes care of that. This module knows the page by its room, and by its address at the source:
+//! Every absent page already has a slot in the store. This module identifies a page by that slot and by its
+//! address on the source; [`super::space`] handles any later `mremap` or `fork`.
 //!
 //! ```text
-//! absent ─► asked for (ahead, or because somebody waits) ─► arrived: no longer here
-//!    '────────────── the line broke ─────────────'
+//! absent ─► requested (prefetch or page fault) ─► arrived: no longer tracked
+//!    '────────── connection lost ─────────────'
 //! ```
 
 use std::collections::BTreeMap;
@@ -15,35 +16,35 @@ use checkpoint_process::ranges::{Ranges, Span};
 
 use super::supply::Want;
 
-/// How many bytes are asked for ahead of what has arrived. A thread that needs a page waits at most for these to arrive
-/// before its own.
+/// Maximum bytes of outstanding prefetch requests. This bounds the data that a faulting thread's page can
+/// queue behind.
 const AHEAD_BYTES: u64 = 512 << 10;
 
-/// How many bytes are asked for at once.
+/// Maximum size of one prefetch request.
 const WANT_BYTES: u64 = 128 << 10;
 
-/// The absent pages of all processes.
+/// The pages of all processes that must still be fetched from the source.
 #[derive(Debug, Default)]
 pub(super) struct Absent {
     processes: BTreeMap<u32, Lists>,
-    /// The rooms of the pages that were asked for.
+    /// Store slots of the pages that have been requested.
     asked: Ranges,
-    /// Those of them that a thread waits for.
+    /// Store slots of the requested pages that a thread is blocked on.
     urgent: Ranges,
     left_bytes: u64,
 }
 
-/// The absent pages of one process, in two orders.
+/// The absent pages of one process, indexed both ways.
 #[derive(Debug, Default)]
 struct Lists {
-    /// The pages by their room. An extent's offset is the address at the source.
+    /// Indexed by store slot. Each extent's offset is the address on the source.
     rooms: Extents,
-    /// The pages by their address at the source. An extent's offset is the room.
+    /// Indexed by address on the source. Each extent's offset is the store slot.
     addresses: Extents,
 }
 
 impl Absent {
-    /// The pages that a store lacks.
+    /// Collects the pages that the store marks as missing.
     pub(super) fn of(processes: &BTreeMap<u32, TakenProcess>) -> Self {
         let mut absent = Self::default();
         for (process, stored) in processes.iter().filter(|(_, stored)| !stored.missing.is_empty()) {
@@ -57,12 +58,12 @@ impl Absent {
         absent
     }
 
-    /// Whether no page is absent any more.
+    /// Whether all pages have arrived.
     pub(super) fn is_empty(&self) -> bool {
         self.left_bytes == 0
     }
 
-    /// The parts of `extent` that the store has.
+    /// Returns the parts of `extent` that are already in the store.
     pub(super) fn present(&self, extent: Extent) -> Vec<Extent> {
         if self.is_empty() {
             return vec![extent];
@@ -77,7 +78,8 @@ impl Absent {
         parts.iter().map(part).collect()
     }
 
-    /// What to ask for when a thread waits for `extent`. Pages that were asked for in this way before are left out.
+    /// Returns the urgent requests to send for a page fault on `extent`, omitting pages that were already
+    /// requested urgently.
     pub(super) fn want(&mut self, extent: Extent) -> Vec<Want> {
         let room = room_of(extent);
         let new: Vec<(u32, Extent)> =
@@ -89,7 +91,7 @@ impl Absent {
         new.into_iter().map(|(process, part)| self.wanted(process, part, true)).collect()
     }
 
-    /// What to ask for next when no thread waits. None while enough is on its way.
+    /// Returns the next prefetch request, or `None` if enough are outstanding or nothing is left to request.
     pub(super) fn next(&mut self) -> Option<Want> {
         if self.asked.bytes() >= AHEAD_BYTES {
             return None;
@@ -106,12 +108,13 @@ impl Absent {
         Some(self.wanted(process, part, false))
     }
 
-    /// Notes that nothing arrives any more of what was asked for.
+    /// Forgets all outstanding requests, after the connection was lost.
     pub(super) fn forget_asked(&mut self) {
         (self.asked, self.urgent) = (Ranges::new(), Ranges::new());
     }
 
-    /// Notes that pages of a process have arrived. Returns those that were absent, with their rooms.
+    /// Records the arrival of a process's pages. Returns those that were still absent, with their store
+    /// slots.
     pub(super) fn arrived(&mut self, process: u32, pages: Span) -> Vec<Extent> {
         let Some(lists) = self.processes.get_mut(&process) else { return Vec::new() };
         let came = lists.addresses.remove(pages);
@@ -157,7 +160,8 @@ mod tests {
         Extent { span: span(start, pages), offset: room * PAGE_BYTES }
     }
 
-    /// Process 1 has 100 pages at 1000, in rooms 0..50 and 60..110; those from 1020 to 1080 are missing.
+    /// Process 1 has 100 pages starting at page 1000, in slots 0..50 and 60..110. Pages 1020..1080 are
+    /// missing.
     fn absent() -> Absent {
         let pages = [extent(1000, 50, 0), extent(1050, 50, 60)].into_iter().collect();
         let taken =
@@ -170,7 +174,7 @@ mod tests {
         let absent = absent();
         assert_eq!(absent.present(extent(1000, 50, 0)), [extent(1000, 20, 0)]);
         assert_eq!(absent.present(extent(1020, 10, 20)), []);
-        // Wherever its process has moved it.
+        // The result depends on the slot, even if the process has remapped the pages.
         assert_eq!(absent.present(extent(7, 50, 60)), [extent(37, 20, 90)]);
     }
 
@@ -180,7 +184,7 @@ mod tests {
         let mut fetched = Ranges::new();
         while let Some(want) = absent.next() {
             assert!(want.process == 1 && !want.urgent && want.pages.bytes() <= WANT_BYTES);
-            assert!(fetched.intersect(&Ranges::from_iter([want.pages])).is_empty(), "asked twice: {want:?}");
+            assert!(fetched.intersect(&Ranges::from_iter([want.pages])).is_empty(), "requested twice: {want:?}");
             fetched.insert(want.pages);
             absent.arrived(1, want.pages);
         }
@@ -202,7 +206,7 @@ mod tests {
         absent.forget_asked();
         assert_eq!(absent.want(extent(1016, 16, 16)), wants);
         assert_eq!(absent.arrived(1, span(1030, 4)), [extent(1030, 4, 30)]);
-        assert_eq!(absent.arrived(1, span(1030, 4)), [], "what comes twice is not new");
+        assert_eq!(absent.arrived(1, span(1030, 4)), [], "duplicate pages must be ignored");
         assert_eq!(absent.arrived(2, span(1030, 4)), []);
     }
 }

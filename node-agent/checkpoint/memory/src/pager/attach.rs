@@ -1,4 +1,5 @@
-//! Takes over the faults of a restored process, which is held and has not run yet.
+//! Attaches the pager to a restored process that hasn't run yet, by registering its memory with a
+//! userfaultfd.
 
 use std::fs::File;
 use std::io;
@@ -17,72 +18,71 @@ use checkpoint_process::sys::uffd::{self, Uffd};
 use super::present::Presence;
 use super::space::Space;
 
-/// How many bytes of present pages are overwritten at once.
+/// Bytes per write when overwriting present pages.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Why a process's memory can't be filled. The process must not run.
+/// An error while attaching the pager to a restored process. The process must not run.
 #[derive(Debug, Error)]
 pub enum AttachError {
-    /// The store has memory of a process that was not restored.
+    /// The page store holds memory for a process that wasn't restored.
     #[error("process {process} has stored memory, but was not restored")]
     Missing {
-        /// The process, as the container numbers it.
+        /// PID in the container.
         process: u32,
     },
-    /// The store has memory for which the restored process has no suitable mapping.
+    /// The page store holds memory for which the restored process has no suitable mapping.
     #[error(
-        "process {process} has stored memory at {address:#x}, where it has nothing mapped that could take it"
+        "process {process} has stored memory at {address:#x}, but no suitable mapping at that address"
     )]
     NotMapped {
-        /// The process, as the container numbers it.
+        /// PID in the container.
         process: u32,
-        /// The address of the first such page.
+        /// Address of the first unmapped page.
         address: u64,
     },
-    /// The process can't make a userfaultfd of its memory for us.
-    #[error("get hold of the memory of process {process}")]
+    /// Injecting the syscalls that create the userfaultfd failed.
+    #[error("failed to create a userfaultfd in process {process}")]
     Inject {
-        /// The process, as the container numbers it.
+        /// PID in the container.
         process: u32,
-        /// The cause.
         #[source]
         cause: InjectError,
     },
-    /// The kernel refuses a step.
-    #[error("{step} of process {process}")]
+    /// A syscall on the process's memory failed.
+    #[error("failed to {step} of process {process}")]
     Step {
-        /// The step.
+        /// The operation that failed, as a verb phrase.
         step: &'static str,
-        /// The process, as the container numbers it.
+        /// PID in the container.
         process: u32,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
 }
 
-/// A process whose faults are taken over.
+/// A restored process whose page faults the pager takes over.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Process {
-    /// The process, as the container numbers it.
+    /// PID in the container.
     pub(super) number: u32,
-    /// The process id on this machine.
+    /// PID on the host.
     pub(super) pid: i32,
 }
 
-/// A process whose faults come to us.
+/// The userfaultfd and registered ranges of a process that the pager has attached to.
 pub(super) struct Attached {
     uffd: Uffd,
     ours: Ranges,
-    /// The pages whose contents must be there before the process runs. Some pages are present already, because the restore
-    /// or the kernel has touched them. For others the kernel doesn't tell faults.
+    /// Pages that must be filled before the process runs, because they won't fault: either the restore or the
+    /// kernel has already touched them, or their mapping isn't registered with the userfaultfd.
     pub(super) at_once: Ranges,
 }
 
 impl Process {
-    /// Registers the ranges that have stored pages. From then on, a thread that touches a missing page waits for us. Shared
-    /// memory isn't registered: other processes that have it, and children, would find zeros there. Nor are mappings of files:
-    /// the kernel would take missing pages from the file.
+    /// Registers the ranges that have stored pages with a new userfaultfd, so that a thread touching a
+    /// missing page blocks until the pager fills it. Shared memory isn't registered, because other processes
+    /// and children that map it would see zeros. Neither are file mappings, where the kernel would read
+    /// missing pages from the file.
     pub(super) fn attach(
         &self,
         device: BorrowedFd<'_>,
@@ -100,13 +100,13 @@ impl Process {
         let fd = visit(self.pid, |visit| new_uffd(visit, device));
         let fd = fd.map_err(|cause| AttachError::Inject { process: self.number, cause })?;
         let carried = stored.carried.intersect(&memory);
-        let uffd = Uffd::begin(fd).map_err(self.step("ask for the events"))?;
+        let uffd = Uffd::begin(fd).map_err(self.step("enable the userfaultfd events"))?;
         let (ours, others) = self.register(&uffd, &carried, &stored.pages)?;
         let at_once = self.present(&carried)?.union(&others).union(&pages.intersect(&unheard));
         Ok(Attached { uffd, ours, at_once })
     }
 
-    /// Fills the pages that can't wait. The store must have them by now.
+    /// Fills the pages that must be present before the process runs. They must already be in the store.
     pub(super) fn complete(
         &self,
         attached: Attached,
@@ -122,8 +122,9 @@ impl Process {
         Ok((attached.uffd, Space::new(missing, attached.ours)))
     }
 
-    /// Registers the mappings that have stored pages, and returns them. Also returns the stored pages of mappings whose
-    /// faults the kernel doesn't tell (droppable ones, shadow stacks). These pages are filled before the process runs.
+    /// Registers the mappings that have stored pages. Returns the registered ranges, and the stored pages in
+    /// mappings that userfaultfd doesn't support (droppable mappings, shadow stacks), which must be filled
+    /// before the process runs.
     fn register(
         &self,
         uffd: &Uffd,
@@ -137,13 +138,13 @@ impl Process {
                 Err(cause) if cause.raw_os_error() == Some(libc::EINVAL) => {
                     stored.within(span).for_each(|extent| others.insert(extent.span));
                 }
-                Err(cause) => return Err(self.step("register memory")(cause)),
+                Err(cause) => return Err(self.step("register the memory")(cause)),
             }
         }
         Ok((ours, others))
     }
 
-    /// The pages of `ranges` that are present already.
+    /// Returns the pages in `ranges` that are already present in the process.
     fn present(&self, ranges: &Ranges) -> Result<Ranges, AttachError> {
         let find = || {
             let presence = Presence::of(self.pid)?;
@@ -151,7 +152,7 @@ impl Process {
             ranges.iter().try_for_each(|span| presence.find(span, &mut found))?;
             Ok(found)
         };
-        find().map_err(self.step("look for present pages"))
+        find().map_err(self.step("find the present pages"))
     }
 
     fn memory(&self) -> Result<File, AttachError> {
@@ -159,8 +160,8 @@ impl Process {
         opened.map_err(self.step("open the memory"))
     }
 
-    /// Writes the stored contents to present pages, whatever their protection. For private memory the kernel makes new
-    /// pages, and shared memory may be written to.
+    /// Overwrites present pages with their stored content through `/proc/PID/mem`, regardless of page
+    /// protection: the kernel copies private pages on write, and the shared mappings are writable.
     fn overwrite(
         &self,
         memory: &File,
@@ -177,7 +178,7 @@ impl Process {
                 let part = &mut content[at..at + bytes];
                 store.read(extent.offset, part).map_err(self.step("read the stored memory"))?;
             }
-            memory.write_all_at(&content, start).map_err(self.step("overwrite present pages"))?;
+            memory.write_all_at(&content, start).map_err(self.step("overwrite the present pages"))?;
         }
         Ok(())
     }
@@ -188,8 +189,8 @@ impl Process {
     }
 }
 
-/// Has the process make a userfaultfd, because it must belong to the process's own memory. The permission is that of
-/// whoever opened the device.
+/// Creates a userfaultfd by syscall injection, because a userfaultfd is bound to the address space of its
+/// creator. The permission comes from the `/dev/userfaultfd` descriptor that the pager opened.
 fn new_uffd(visit: &mut Visit, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
     let device = visit.hand_over(device)?;
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK).unsigned_abs();

@@ -1,8 +1,9 @@
-//! Fetches the pages that the store lacks. An agent brings them, and it may come, go, and come again.
+//! Fetches the pages that the page store lacks through the node agent, which may disconnect and reconnect at
+//! any time.
 //!
-//! The shim hands over the connection of each agent, and the newest connection replaces the one before. Pages that an agent
-//! brings go to their rooms in the store, and are filled from there like all others. Messages for which the connection has
-//! no room are sent later.
+//! The shim passes each agent connection to the pager, and the newest one replaces the previous. Fetched
+//! pages are written to their slots in the store, and filled from there like any other page. Requests are
+//! queued while the socket buffer is full.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,12 +21,12 @@ use super::absent::Absent;
 use super::serve::ServeError;
 use super::supply::{Line, Supply, Want};
 
-/// Everything about fetching.
+/// The pager's state for fetching absent pages through the node agent.
 pub(super) struct Fetcher<'a> {
     absent: Absent,
     shim: &'a OwnedFd,
     line: Option<Line>,
-    /// Messages that are still to be sent on the connection.
+    /// Requests waiting to be sent on the connection.
     unsaid: VecDeque<Want>,
     buffer: Vec<u8>,
 }
@@ -35,24 +36,24 @@ impl<'a> Fetcher<'a> {
         Self { absent, shim, line: None, unsaid: VecDeque::new(), buffer: Vec::new() }
     }
 
-    /// Whether the store lacks any pages.
+    /// Whether any pages must still be fetched.
     pub(super) fn lacks_something(&self) -> bool {
         !self.absent.is_empty()
     }
 
-    /// The descriptors on which something may arrive.
+    /// Returns the descriptors to poll: the shim's socket and the agent connection.
     pub(super) fn news(&self) -> impl Iterator<Item = PollFd<'_>> {
         let of_line = if self.unsaid.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
         let line = self.line.as_ref().map(|line| PollFd::new(line, of_line));
         std::iter::once(PollFd::new(self.shim, PollFlags::IN)).chain(line)
     }
 
-    /// The parts of `extent` that the store has.
+    /// Returns the parts of `extent` that are already in the store.
     pub(super) fn present(&self, extent: Extent) -> Vec<Extent> {
         self.absent.present(extent)
     }
 
-    /// Notes that a thread waits for `extent`.
+    /// Requests `extent` urgently, because a thread is blocked on it.
     pub(super) fn want(&mut self, extent: Extent) {
         if self.line.is_some() {
             self.unsaid.extend(self.absent.want(extent));
@@ -60,7 +61,7 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Waits until the store has all of `extents`.
+    /// Blocks until all of `extents` are in the store.
     pub(super) fn fetch(&mut self, store: &Taken, extents: &[Extent]) -> Result<(), ServeError> {
         let lacks = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
         while extents.iter().any(|extent| lacks(self, extent)) {
@@ -76,8 +77,8 @@ impl<'a> Fetcher<'a> {
         Ok(())
     }
 
-    /// Receives what the shim and the agent have sent, stores the pages, and asks for more. Returns the addresses that the
-    /// pages had at the source.
+    /// Processes pending messages from the shim and the agent, stores the received pages, and requests more.
+    /// Returns the received pages by their addresses on the source.
     pub(super) fn listen(&mut self, store: &Taken) -> Result<Vec<Span>, ServeError> {
         while let Some(number) = self.handed_over() {
             self.hang_up();
@@ -110,7 +111,8 @@ impl<'a> Fetcher<'a> {
         Ok(came)
     }
 
-    /// The descriptor number of an agent's connection. The descriptor is ours from now on.
+    /// Receives the descriptor number of a new agent connection from the shim. The pager takes ownership of
+    /// the descriptor.
     fn handed_over(&self) -> Option<RawFd> {
         let mut bytes = [0; size_of::<RawFd>()];
         let (length, _) = recv(self.shim, &mut bytes, RecvFlags::DONTWAIT).ok()?;
@@ -130,7 +132,7 @@ impl<'a> Fetcher<'a> {
             let from = size(extent.span.start - pages.start);
             let kept = match bytes.get(from..from + size(extent.span.bytes())) {
                 Some(part) => store.write(extent.offset, part),
-                // The room may have held another page before.
+                // Zero the slot, because it may have held another page.
                 None => store.give_up(extent.offset, size(extent.span.bytes())),
             };
             kept.map_err(ServeError::Store)?;
@@ -147,8 +149,8 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Sends as many messages as the connection takes at the moment. The agent may be slow, and others need the pager
-    /// meanwhile.
+    /// Sends as many queued requests as possible without blocking, so that a slow agent doesn't delay other
+    /// page faults.
     fn say(&mut self) {
         while let (Some(line), Some(want)) = (&self.line, self.unsaid.front()) {
             match line.want(want) {
@@ -159,7 +161,7 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Notes that everything has to be asked for again, on the next connection.
+    /// Drops the connection. All outstanding pages are requested again on the next one.
     fn hang_up(&mut self) {
         self.line = None;
         self.unsaid.clear();
@@ -167,7 +169,7 @@ impl<'a> Fetcher<'a> {
     }
 }
 
-/// Bytes of a part of a store's packet.
+/// Converts a byte count within one message to `usize`.
 fn size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
-//! The missing pages of an address space, in a form that is cheap to copy.
+//! A copy-on-write set of the pages that are missing from an address space.
 //!
-//! Each fork of a process needs its own list, and a list may have millions of extents. So the list is kept in pieces, which parent
-//! and child share until one of them changes a piece.
+//! Each forked process needs its own set, which may have millions of extents. The set is therefore split into
+//! chunks that parent and child share until one of them modifies a chunk.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -9,11 +9,11 @@ use std::rc::Rc;
 use crate::pages::{Extent, Extents};
 use checkpoint_process::ranges::Span;
 
-/// How many extents a piece has when it is made. It is divided when it has twice as many. Tests have small pieces, so that their
-/// few extents cross the borders.
+/// Initial number of extents per chunk. A chunk is split when it exceeds twice this size. Tests use tiny
+/// chunks to exercise the chunk boundaries.
 const PIECE_EXTENTS: usize = if cfg!(test) { 1 } else { 128 };
 
-/// Pieces in ascending order. None is empty.
+/// The missing pages of an address space, as non-empty shared chunks in ascending order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Missing(Vec<Rc<Extents>>);
 
@@ -34,7 +34,7 @@ impl Missing {
         self.0[self.touching(span)].iter().flat_map(move |piece| piece.within(span))
     }
 
-    /// Adds an extent. None of its pages may be missing already.
+    /// Adds an extent, which must not overlap any existing one.
     pub(super) fn insert(&mut self, extent: Extent) {
         if self.0.is_empty() {
             self.0.push(Rc::default());
@@ -56,7 +56,7 @@ impl Missing {
         removed
     }
 
-    /// The pieces that may have pages of `span`.
+    /// Returns the indices of the chunks that may overlap `span`.
     fn touching(&self, span: Span) -> Range<usize> {
         let begun_before = |address| {
             self.0
@@ -65,7 +65,7 @@ impl Missing {
         begun_before(span.start).saturating_sub(1)..begun_before(span.end.max(span.start))
     }
 
-    /// Drops a piece that is empty, and divides one that is too large.
+    /// Removes the chunk at index `at` if it is empty, or splits it if it is too large.
     fn tidy(&mut self, at: usize) {
         if !(1..=2 * PIECE_EXTENTS).contains(&self.0[at].len()) {
             let parts = Self::new(&self.0[at]).0;

@@ -1,5 +1,5 @@
-//! Finds out which pages of a process are present, whatever their content. Guard pages don't count, because nothing can be
-//! put there.
+//! Finds the pages that are present in a process, regardless of content. Guard pages are excluded, because
+//! they can't be written.
 
 use std::fs::File;
 use std::io;
@@ -9,22 +9,21 @@ use std::os::unix::fs::FileExt;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 use checkpoint_process::sys::pagemap::{GUARD_ENTRY, Region, Scan, category, known_guard};
 
-/// How many ranges are asked for at once.
+/// Number of regions fetched per `PAGEMAP_SCAN` call.
 const REGIONS: usize = 256;
 
-/// How many pages' entries are read at once, on kernels that can't scan for ranges.
+/// Number of pagemap entries per read, on kernels without `PAGEMAP_SCAN`.
 const ENTRIES: usize = 8192;
 
-/// The bits that say that a page is in memory or in swap (proc_pid_pagemap(5)).
+/// The pagemap bits for a page that is in RAM or in swap (proc_pid_pagemap(5)).
 const THERE: u64 = 1 << 63 | 1 << 62;
 
-/// The page map of a process.
+/// An open `/proc/PID/pagemap`, for finding present pages.
 pub(super) struct Presence {
     pagemap: File,
 }
 
 impl Presence {
-    /// Opens the page map of process `pid`.
     pub(super) fn of(pid: i32) -> io::Result<Self> {
         Ok(Self { pagemap: File::open(format!("/proc/{pid}/pagemap"))? })
     }
@@ -32,7 +31,7 @@ impl Presence {
     /// Adds the present pages of `span` to `found`.
     pub(super) fn find(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
         match self.scan(span, found) {
-            // Kernels before Linux 6.7 can't scan.
+            // `PAGEMAP_SCAN` requires Linux 6.7.
             Err(cause) if cause.raw_os_error() == Some(libc::ENOTTY) => self.read(span, found),
             done => done,
         }
@@ -88,7 +87,7 @@ mod tests {
         let start = u64::from_str_radix(start, 16).unwrap();
         let end = u64::from_str_radix(end[1..].split(' ').next().unwrap(), 16).unwrap();
         let (mut scanned, mut read) = (Ranges::new(), Ranges::new());
-        // Code that has run stays where it is.
+        // Code pages that have been executed stay present.
         let span = Span { start, end };
         presence.read(span, &mut read).unwrap();
         presence.find(span, &mut scanned).unwrap();

@@ -1,4 +1,4 @@
-//! The loop that gives threads the pages they wait for, and fills all other pages meanwhile.
+//! The pager's main loop, which handles page faults and fills all other pages in the background.
 
 mod copy;
 mod hear;
@@ -21,17 +21,17 @@ use super::space::{Answer, Space, WINDOW_BYTES};
 use copy::{PATIENCE, Verdict, broken, judge};
 use hear::{MANY, memory_budget};
 
-/// How many bytes are filled between two looks at who waits. A thread waits no longer than that takes.
+/// Bytes filled in the background between checks for page faults, which bounds a fault's latency.
 const CHUNK_BYTES: u64 = 128 << 10;
 
-/// How long the loop waits for messages.
+/// How long the main loop waits for events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pause {
-    /// The loop doesn't wait, because there is enough to do.
+    /// Don't wait, because there is more work to do.
     None,
-    /// The loop waits until the next attempt at something that the kernel doesn't allow at the moment.
+    /// Wait briefly before retrying an operation that the kernel temporarily rejected.
     Short,
-    /// The loop waits for pages that have to be fetched. Nothing else is left to do.
+    /// Wait for fetched pages, because there is no other work.
     Long,
 }
 
@@ -46,41 +46,38 @@ impl Pause {
     }
 }
 
-/// Why memory can't be filled any further. The container can't go on.
+/// A fatal error while filling memory. The container can't continue running.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// The store can't be read.
-    #[error("read the stored memory")]
+    #[error("failed to access the page store")]
     Store(#[source] io::Error),
-    /// The kernel doesn't tell the faults any more.
-    #[error("read the faults of a process")]
+    #[error("failed to read page fault events")]
     Hear(#[source] io::Error),
-    /// The kernel doesn't accept a page.
-    #[error("fill memory at {address:#x}")]
+    /// The kernel rejected a page.
+    #[error("failed to fill memory at {address:#x}")]
     Fill {
-        /// The address.
         address: u64,
-        /// The cause.
         #[source]
         cause: io::Error,
     },
-    /// Pages that have to be fetched are lost.
-    #[error("its memory is lost: {0}")]
+    /// The pages that remain on the source can no longer be fetched.
+    #[error("the container's memory is lost: {0}")]
     Lost(String),
-    /// The container has been short of memory for a long time.
-    #[error("there was no memory to fill for {} s", PATIENCE.as_secs())]
+    /// The container stayed out of memory for longer than [`PATIENCE`].
+    #[error("failed to fill pages: the container was out of memory for {} s", PATIENCE.as_secs())]
     NoMemory,
-    /// The pager's lists have become too large. They don't count against the container's limit of memory.
-    #[error("its processes forked and changed their mappings too often before their memory had arrived")]
+    /// The pager's bookkeeping exceeded its memory budget, which is needed because the pager isn't charged to
+    /// the container's memory limit.
+    #[error("pager exceeded its memory budget: the container forked or changed its mappings too often before its memory was filled")]
     TooManyChanges,
 }
 
-/// What the pager has done so far.
+/// Counters of the pager's work so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    /// How many pages were filled.
+    /// Number of pages filled.
     pub(super) pages: u64,
-    /// How many faults were answered.
+    /// Number of page faults handled.
     pub(super) faults: u64,
 }
 
@@ -88,15 +85,17 @@ pub(super) struct Tally {
 struct Client {
     uffd: Uffd,
     space: Space,
-    /// The addresses of faults that are still to be answered. A thread that gets signals repeats its fault.
+    /// Addresses of unhandled page faults. A set, because a thread that receives a signal repeats its fault.
     faults: BTreeSet<u64>,
-    /// All missing pages below this address have to be fetched, as far as is known.
+    /// Position of the background fill. As far as known, all missing pages below this address must still be
+    /// fetched.
     cursor: u64,
-    /// Whether pages have been fetched or moved since the cursor was at the beginning.
+    /// Whether pages were fetched or remapped since the cursor was last reset.
     is_cursor_stale: bool,
-    /// Whether another process uses the same pages of the store, because one of them has forked.
+    /// Whether another process uses the same store pages because of a `fork`.
     shares: bool,
-    /// Whether the process has forked, and there is no descriptor for its child.
+    /// Whether the process is blocked in `fork`, because no file descriptor is free for the child's
+    /// userfaultfd.
     stuck: bool,
     gone: bool,
 }
@@ -116,20 +115,21 @@ impl Client {
     }
 }
 
-/// All address spaces, and what they are filled from.
+/// The state of the pager's main loop: all address spaces, and the sources of their pages.
 pub(super) struct Server<'a> {
     store: Taken,
     fetcher: Fetcher<'a>,
     clients: Vec<Client>,
-    /// The processes that were restored.
+    /// Pidfds of the restored processes.
     processes: Vec<OwnedFd>,
-    /// Pages that have just been fetched, by their addresses at the source. Most of them still belong there.
+    /// Pages that were just fetched, by their addresses on the source. Most are still mapped at those
+    /// addresses.
     fetched: Vec<Span>,
-    /// Whether something couldn't be done at the moment.
+    /// Whether an operation failed temporarily and must be retried.
     held_up: bool,
-    /// When there are this many address spaces, the pager looks which processes have ended.
+    /// Number of address spaces at which the pager next checks for exited processes.
     many: usize,
-    /// How much memory the pager may use.
+    /// Limit on the pager's own memory usage.
     budget_bytes: u64,
     buffer: Vec<u8>,
     tally: Tally,
@@ -164,7 +164,7 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Fills until no page is missing, or no process is left.
+    /// Fills pages until none is missing or all processes have exited.
     pub(super) fn run(&mut self) -> Result<Tally, ServeError> {
         let mut pause = Pause::None;
         loop {
@@ -184,7 +184,8 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Whether all restored processes have ended. When the container's init has ended, so have all others.
+    /// Whether all restored processes have exited. Their descendants are covered too, because they die with
+    /// the container's init.
     fn all_ended(&self) -> bool {
         let ended = |process| {
             let now = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -193,7 +194,7 @@ impl<'a> Server<'a> {
         self.processes.iter().all(ended)
     }
 
-    /// Answers the faults. Returns whether no thread waits any more.
+    /// Handles all pending page faults. Returns whether all were resolved.
     fn answer_faults(&mut self) -> Result<bool, ServeError> {
         let mut all = true;
         for at in 0..self.clients.len() {
@@ -209,7 +210,7 @@ impl<'a> Server<'a> {
         Ok(all)
     }
 
-    /// Answers one fault. Returns whether it needs no other answer.
+    /// Handles one page fault. Returns false if it must be retried.
     fn answer(&mut self, at: usize, address: u64) -> Result<bool, ServeError> {
         let client = &self.clients[at];
         let page = Span { start: address, end: address + PAGE_BYTES };
@@ -221,7 +222,7 @@ impl<'a> Server<'a> {
                     return Ok(false);
                 };
                 match self.copy(at, extent)? {
-                    // Some neighbours of the page can't be filled. The page itself is tried alone.
+                    // Some neighboring pages can't be filled, so try the faulting page alone.
                     Verdict::Apart => self.copy(at, extent.within(page))?,
                     verdict => verdict,
                 }
@@ -233,7 +234,8 @@ impl<'a> Server<'a> {
         };
         match verdict {
             Verdict::There | Verdict::Apart => {
-                // The page may have been there before, or may be nowhere. The thread finds out when it looks again.
+                // The page may have been present already, or be unmapped. Wake the thread so that it retries
+                // the access.
                 let _gone = self.clients[at].uffd.wake(page);
                 Ok(true)
             }
@@ -262,7 +264,7 @@ impl<'a> Server<'a> {
         Ok(!fetched.is_empty())
     }
 
-    /// Fills some missing pages. Returns whether it could.
+    /// Fills one chunk of missing pages in the background. Returns whether it made progress.
     fn fill_some(&mut self) -> Result<bool, ServeError> {
         for at in 0..self.clients.len() {
             if let Some(next) = self.next(at)
@@ -274,7 +276,7 @@ impl<'a> Server<'a> {
         Ok(false)
     }
 
-    /// The next missing pages of an address space that the store has.
+    /// Returns the next missing pages of an address space that are available in the store.
     fn next(&mut self, at: usize) -> Option<Extent> {
         let client = &mut self.clients[at];
         if !self.fetcher.lacks_something() {
@@ -289,7 +291,7 @@ impl<'a> Server<'a> {
         None
     }
 
-    /// Fills pages that the store has. Returns whether it could.
+    /// Fills `extent` from the store. Returns whether that succeeded.
     fn fill(&mut self, at: usize, extent: Extent) -> Result<bool, ServeError> {
         let verdict = match self.copy(at, extent)? {
             Verdict::Apart => self.copy_singly(at, extent)?,

@@ -1,60 +1,61 @@
-//! Keeps account of one address space: which pages are missing where, and how that changes when the process changes its
-//! memory. Decisions only.
+//! Tracks which pages are missing from one address space, as the process unmaps, discards and remaps memory.
+//! Does no I/O.
 //!
-//! The kernel reports changes in the order in which threads *announce* them, and a thread announces a change after it has
-//! released the address space. A move is announced twice: as a move, and, when that has been read, as the unmapping of the
-//! old addresses. Suppose that one thread gives up addresses, and the memory of another thread is moved there at once. Then
-//! the move may be reported before the unmapping. This module notices that the move's target is still taken, and lets the
-//! move wait:
+//! The kernel delivers userfaultfd events in the order in which threads *queue* them, and a thread queues its
+//! event only after releasing the address space lock. An `mremap` produces two events: a remap and, once that
+//! is read, an unmap of the old range. If one thread unmaps a range and another immediately remaps memory to
+//! it, the remap event may arrive before the unmap event. This module detects that the destination is still
+//! occupied, and defers the remap:
 //!
 //! ```text
-//! moved B to A, A is taken ─► waiting ─► A unmapped ─► settled at A
+//! B remapped to A, A occupied ─► deferred ─► A unmapped ─► applied at A
 //! ```
 //!
-//! Until the missing report has been read, the kernel lets nobody fill any page of this address space.
+//! Until the outstanding event is read, the kernel rejects all attempts to fill pages in this address space.
 
 use super::missing::Missing;
 use crate::pages::{Extent, Extents};
 use checkpoint_process::ranges::{Ranges, Span};
 
-/// How many bytes around a fault are filled at once, as far as they are missing and lie together in the store.
+/// Size of the aligned window that is filled around a page fault, as far as its pages are missing and
+/// contiguous in the store.
 pub(super) const WINDOW_BYTES: u64 = 64 << 10;
 
-/// A change that a process makes to its memory.
+/// A change that a process makes to its address space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    /// The contents of these pages are gone. They are zeros now.
+    /// The pages were discarded, and now read as zeros.
     Removed(Span),
-    /// These addresses aren't mapped any more.
+    /// The range was unmapped.
     Unmapped(Span),
-    /// Memory has moved. The unmapping of its old addresses is still to be reported, unless the program has asked to keep
-    /// them.
+    /// The range was moved by `mremap`. An unmap event for the old range follows, unless the process used
+    /// `MREMAP_DONTUNMAP`.
     Moved { from: Span, to: u64 },
 }
 
-/// What to do for a thread that waits for a page.
+/// How to handle a page fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Answer {
     /// Fill these pages from the store.
     Copy(Extent),
-    /// Fill the page with zeros. It was never stored, or its content is gone.
+    /// Fill the page with zeros, because it was never stored or has been discarded.
     Zero,
-    /// Wait. The kernel has still to report what belongs there.
+    /// Retry later, because an event for this address is still outstanding.
     Later,
 }
 
-/// The missing pages of one address space.
+/// The missing pages and registered ranges of one address space.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Space {
     missing: Missing,
-    /// The addresses whose faults come to us, as far as the kernel has reported changes.
+    /// The ranges registered with the userfaultfd, according to the events read so far.
     ours: Ranges,
-    /// Those of them from which memory has moved away.
+    /// Registered ranges whose memory was moved elsewhere by `mremap`.
     left: Ranges,
     waiting: Vec<Arrival>,
 }
 
-/// Memory that has moved to addresses that are still taken.
+/// An `mremap` that is deferred because its destination still appears occupied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Arrival {
     at: Span,
@@ -62,22 +63,23 @@ struct Arrival {
 }
 
 impl Space {
-    /// An address space in which `missing` is to be filled. The kernel tells the faults of the ranges `ours`.
+    /// Creates an address space with the `missing` pages to fill, and the ranges `ours` registered with the
+    /// userfaultfd.
     pub(super) fn new(missing: Extents, ours: Ranges) -> Self {
         Self { missing: Missing::new(&missing), ours, ..Self::default() }
     }
 
-    /// Whether no page is missing any more.
+    /// Whether all pages are filled.
     pub(super) fn is_full(&self) -> bool {
         self.missing.is_empty() && self.waiting.is_empty()
     }
 
-    /// How many bytes are missing, apart from memory that is being moved.
+    /// Returns the number of missing bytes, excluding deferred remaps.
     pub(super) fn missing_bytes(&self) -> u64 {
         self.missing.within(Span { start: 0, end: u64::MAX }).map(|extent| extent.span.bytes()).sum()
     }
 
-    /// What a thread gets that touches `address`.
+    /// Decides how to handle a page fault at `address`.
     pub(super) fn answer(&self, address: u64) -> Answer {
         if self.waiting.iter().any(|arrival| holds(arrival.at, address)) {
             return Answer::Later;
@@ -90,7 +92,8 @@ impl Space {
             .map_or(Answer::Zero, Answer::Copy)
     }
 
-    /// The next missing pages to fill when no thread waits: at most `bytes`, at or behind the address `from`.
+    /// Returns the next missing pages to fill in the background: at most `bytes`, at or after the address
+    /// `from`.
     pub(super) fn next(&self, from: u64, bytes: u64) -> Option<Extent> {
         let first = self.missing.within(Span { start: from, end: u64::MAX }).next()?;
         let start = first.span.start;
@@ -102,12 +105,12 @@ impl Space {
         self.missing.within(span).collect()
     }
 
-    /// Notes that these pages are there now, or can't be there any more.
+    /// Records that the pages in `span` are filled, or can no longer be filled.
     pub(super) fn done(&mut self, span: Span) {
         self.missing.remove(span);
     }
 
-    /// Notes a change.
+    /// Applies a userfaultfd event to the set of missing pages.
     pub(super) fn apply(&mut self, change: Change) {
         match change {
             Change::Removed(span) => {
@@ -132,8 +135,8 @@ impl Space {
         self.settle();
     }
 
-    /// Takes the missing pages out of `from`, whose memory moves away. If other memory has moved away from there before,
-    /// the pages that have come since then go now.
+    /// Removes and returns the missing pages in the source range of an `mremap`. If an earlier remap already
+    /// vacated that range, takes the pages of the deferred remaps into it instead.
     fn take(&mut self, from: Span) -> Vec<Extent> {
         if self.left.within(from).next().is_some() {
             return self.waiting.iter_mut().flat_map(|arrival| arrival.missing.remove(from)).collect();
@@ -142,7 +145,7 @@ impl Space {
         self.missing.remove(from)
     }
 
-    /// Settles the memory whose target has become free.
+    /// Applies the deferred remaps whose destination has become free.
     fn settle(&mut self) {
         for arrival in std::mem::take(&mut self.waiting) {
             if self.ours.within(arrival.at).any(|taken| !taken.is_empty()) {
@@ -177,7 +180,7 @@ mod tests {
         Extent { span: span(start, pages), offset: offset * PAGE_BYTES }
     }
 
-    /// 64 pages at 0, stored from 100 on.
+    /// An address space with 64 missing pages at address 0, stored from slot 100 on.
     fn space() -> Space {
         Space::new([extent(0, 64, 100)].into_iter().collect(), [span(0, 64)].into_iter().collect())
     }
@@ -207,17 +210,18 @@ mod tests {
 
     #[test]
     fn a_move_that_is_reported_early_waits_for_its_place() {
-        // One thread unmaps 32..40, another's 0..8 is moved there; reported the other way round.
+        // One thread unmaps 32..40 and another remaps 0..8 there, but the events arrive in reverse order.
         let unmapped = Change::Unmapped(span(32, 8));
         check(&[moved(0, 8, 32)], 33, Answer::Later);
         check(&[moved(0, 8, 32), unmapped], 33, Answer::Copy(extent(32, 8, 100)));
-        // One thread moves 32..40 away instead: of its two reports the second comes late, or both do.
+        // One thread remaps 32..40 elsewhere instead. Its second event arrives late, or both do.
         for moves in [[moved(32, 8, 300), moved(0, 8, 32)], [moved(0, 8, 32), moved(32, 8, 300)]] {
             check(&moves, 33, Answer::Later);
             check(&[moves[0], moves[1], unmapped], 33, Answer::Copy(extent(32, 8, 100)));
             check(&[moves[0], moves[1], unmapped], 301, Answer::Copy(extent(300, 4, 132)));
         }
-        // What has come goes on, and is gone, before what was there has been reported as unmapped.
+        // The incoming memory is remapped again, or discarded, before the unmap event for the old memory
+        // arrives.
         let onward = [moved(32, 8, 300), moved(0, 8, 32), moved(32, 8, 400)];
         check(&onward, 401, Answer::Copy(extent(400, 8, 100)));
         check(&onward, 301, Answer::Copy(extent(300, 4, 132)));
@@ -243,7 +247,7 @@ mod tests {
         assert!(space.is_full() && filled == 64);
     }
 
-    /// What is where, page by page: the store's page for what is missing, nothing for zeros.
+    /// Reference model: maps each page to its store slot if it is missing, or to `None` for zeros.
     type Model = BTreeMap<u64, Option<u64>>;
 
     fn perform(model: &mut Model, change: Change) {
@@ -262,7 +266,7 @@ mod tests {
         }
     }
 
-    /// A whole number of steps, each of which a single thread could make; moves go where nothing is.
+    /// Random sequences of operations by a single thread. Remaps always go to unused addresses.
     fn changes() -> impl Strategy<Value = Vec<(u8, u64, u64)>> {
         vec((0_u8..4, 0_u64..64, 1_u64..16), 0..30)
     }
@@ -293,7 +297,7 @@ mod tests {
                     let found = match space.answer(page * PAGE_BYTES) {
                         Answer::Copy(extent) => Some(extent.within(span(*page, 1)).offset / PAGE_BYTES),
                         Answer::Zero => None,
-                        Answer::Later => panic!("nothing waits"),
+                        Answer::Later => panic!("no remap should be deferred"),
                     };
                     prop_assert_eq!(found, *content, "page {}", page);
                 }

@@ -1,7 +1,8 @@
-//! The messages between a pager and the agent that fetches memory for it, on a `SOCK_SEQPACKET` socket.
+//! The post-copy protocol between the pager and the node agent that fetches pages for it, over a
+//! `SOCK_SEQPACKET` socket.
 //!
-//! The pager asks for pages. The agent answers in any order, and may answer more than once. What doesn't arrive is asked
-//! for again on the next connection. Numbers are little-endian and have eight bytes.
+//! The pager requests pages. The agent responds in any order, possibly more than once. Unanswered requests
+//! are repeated on the next connection. Integers are 64-bit little-endian.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -10,51 +11,51 @@ use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 
 use checkpoint_process::ranges::Span;
 
-/// How many bytes of pages a message has at most.
+/// Maximum bytes of page data per message.
 pub const SUPPLY_BYTES_MAX: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 32;
 
-/// A request for pages.
+/// A request from the pager for missing pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Want {
-    /// The process whose pages they are, as the container numbers it.
+    /// Container PID of the process that owns the pages.
     pub process: u32,
-    /// The addresses of the pages at the source.
+    /// The addresses of the pages on the source.
     pub pages: Span,
-    /// Whether a thread waits for the pages.
+    /// Whether a thread is blocked on the pages.
     pub urgent: bool,
-    /// How many bytes the pager lacks in all.
+    /// Total bytes that the pager still needs to fetch.
     pub left_bytes: u64,
 }
 
-/// An answer of the agent.
+/// The agent's response to a [`Want`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Supply<'a> {
-    /// Some pages with their contents, at most [`SUPPLY_BYTES_MAX`].
+    /// Page data, at most [`SUPPLY_BYTES_MAX`] bytes.
     Pages {
-        /// The process whose pages they are.
+        /// Container PID of the process that owns the pages.
         process: u32,
-        /// The address of the first page at the source.
+        /// The address of the first page on the source.
         address: u64,
-        /// The contents of the pages.
         bytes: &'a [u8],
     },
-    /// Pages that have no content at the source.
+    /// Pages that are all zeros on the source.
     Zero {
-        /// The process whose pages they are.
+        /// Container PID of the process that owns the pages.
         process: u32,
-        /// The addresses of the pages at the source.
+        /// The addresses of the pages on the source.
         pages: Span,
     },
-    /// The missing pages are lost.
+    /// The missing pages can no longer be fetched.
     Lost {
-        /// The reason, for a person.
+        /// A human-readable explanation.
         reason: &'a str,
     },
 }
 
-/// One end of the connection. Its calls never wait: they fail with `WouldBlock` instead.
+/// One end of a connection between pager and agent. All calls are non-blocking, and may fail with
+/// `WouldBlock`.
 #[derive(Debug)]
 pub struct Line(OwnedFd);
 
@@ -71,16 +72,16 @@ impl AsRawFd for Line {
 }
 
 impl Line {
-    /// Takes one end of a pair of sockets, or of a connection.
+    /// Wraps a connected `SOCK_SEQPACKET` socket.
     #[must_use]
     pub fn new(socket: OwnedFd) -> Self {
         Self(socket)
     }
 
-    /// For the agent: the pager's next request. `None` when the pager has closed the connection.
+    /// Agent side: receives the pager's next request. Returns `None` if the pager has closed the connection.
     ///
     /// # Errors
-    /// When no request is there at the moment, or the message is no request.
+    /// Fails if the message is malformed, or with `WouldBlock` if no request is pending.
     pub fn wanted(&self) -> io::Result<Option<Want>> {
         let mut bytes = [0; HEADER_BYTES];
         if self.receive(&mut bytes)? == 0 {
@@ -91,10 +92,10 @@ impl Line {
         Ok(Some(Want { process: number(process)?, pages, urgent: rest & 1 == 1, left_bytes: rest >> 1 }))
     }
 
-    /// For the agent: sends an answer to the pager.
+    /// Agent side: sends a response to the pager.
     ///
     /// # Errors
-    /// When the connection has no room at the moment, or the pager has closed it.
+    /// Fails if the pager has closed the connection, or with `WouldBlock` if the socket buffer is full.
     pub fn supply(&self, supply: Supply<'_>) -> io::Result<()> {
         match supply {
             Supply::Pages { process, address, bytes } => {
@@ -108,14 +109,14 @@ impl Line {
         }
     }
 
-    /// For the pager: sends a request.
+    /// Pager side: sends a request to the agent.
     pub(super) fn want(&self, want: &Want) -> io::Result<()> {
         let rest = want.left_bytes << 1 | u64::from(want.urgent);
         self.send([want.process.into(), want.pages.start, want.pages.end, rest], &[])
     }
 
-    /// For the pager: the agent's next answer, whose contents are put into `buffer`. `None` when the agent has closed the
-    /// connection.
+    /// Pager side: receives the agent's next response into `buffer`. Returns `None` if the agent has closed
+    /// the connection.
     pub(super) fn supplied<'a>(&self, buffer: &'a mut Vec<u8>) -> io::Result<Option<Supply<'a>>> {
         buffer.resize(HEADER_BYTES + SUPPLY_BYTES_MAX, 0);
         let length = self.receive(buffer)?;
@@ -144,7 +145,7 @@ impl Line {
 
     fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
         match recv(&self.0, buffer, RecvFlags::DONTWAIT) {
-            // The other end closed the connection before it had read everything.
+            // The peer closed the connection with unread data.
             Err(rustix::io::Errno::CONNRESET) => Ok(0),
             received => Ok(received?.0),
         }

@@ -1,4 +1,4 @@
-//! The bytes of a store. They lie in memory up to a limit, and beyond it in a file without a name.
+//! Backing storage for the page store: a memfd up to a size limit, and an unlinked spill file beyond it.
 
 use std::fs::{File, OpenOptions, remove_file};
 use std::io;
@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
 
-/// Both files as one row of bytes.
+/// The memfd and the spill file, addressed as one contiguous byte range.
 #[derive(Debug)]
 pub(super) struct Backing {
     memory: File,
-    /// How many bytes lie in memory. The rest lies in the file.
+    /// Capacity of the memfd. Higher offsets are in the spill file.
     memory_bytes: u64,
     spill: Option<File>,
 }
 
-/// A range of bytes that lies in one of the files.
+/// A byte range within either the memfd or the spill file.
 struct Part<'a> {
     file: &'a File,
     at: u64,
@@ -26,18 +26,18 @@ struct Part<'a> {
 }
 
 impl Backing {
-    /// Makes an empty one, of which up to `memory_bytes` lie in memory.
+    /// Creates empty backing storage that keeps up to `memory_bytes` in memory.
     pub(super) fn new(memory_bytes: u64) -> io::Result<Self> {
         let memory = memfd_create("dray-pages", MemfdFlags::CLOEXEC)?;
         Ok(Self { memory: memory.into(), memory_bytes, spill: None })
     }
 
-    /// Takes files that another process has made.
+    /// Wraps backing files received from another process.
     pub(super) fn of(memory: OwnedFd, memory_bytes: u64, spill: Option<OwnedFd>) -> Self {
         Self { memory: memory.into(), memory_bytes, spill: spill.map(File::from) }
     }
 
-    /// Makes sure that there is a file for all bytes before `end`.
+    /// Creates the spill file if offsets up to `end` don't fit in memory.
     pub(super) fn reach(&mut self, end: u64, spill_dir: &Path) -> io::Result<()> {
         if end > self.memory_bytes && self.spill.is_none() {
             self.spill = Some(unnamed_file(spill_dir)?);
@@ -65,7 +65,7 @@ impl Backing {
         Ok(())
     }
 
-    /// Gives memory or disk space back. The bytes read as zeros afterwards.
+    /// Punches a hole to free memory or disk space. The range reads as zeros afterwards.
     pub(super) fn punch(&self, offset: u64, bytes: usize) -> io::Result<()> {
         let mut done = 0;
         while done < bytes {
@@ -77,7 +77,7 @@ impl Backing {
         Ok(())
     }
 
-    /// Cuts off all bytes from `end` on.
+    /// Truncates the storage to `end` bytes.
     pub(super) fn truncate(&self, end: u64) -> io::Result<()> {
         ftruncate(&self.memory, end.min(self.memory_bytes))?;
         match &self.spill {
@@ -86,7 +86,7 @@ impl Backing {
         }
     }
 
-    /// The descriptors of the files, and how many bytes lie in the first.
+    /// Returns the memfd, its capacity in bytes, and the spill file if there is one.
     pub(super) fn into_files(self) -> (OwnedFd, u64, Option<OwnedFd>) {
         (self.memory.into(), self.memory_bytes, self.spill.map(OwnedFd::from))
     }
@@ -103,7 +103,8 @@ impl Backing {
     }
 }
 
-/// Makes a file that is removed with its last descriptor. `O_TMPFILE` would be simpler, but not every file system has it.
+/// Creates and immediately unlinks a file in `dir`. `O_TMPFILE` would be simpler, but not all file systems
+/// support it.
 fn unnamed_file(dir: &Path) -> io::Result<File> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let name = format!(".pages-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));

@@ -1,24 +1,23 @@
-//! Which pages of an address space are stored, and where. Pages that are neighbours both in memory and in the store make
-//! one extent.
+//! Maps the stored pages of an address space to their offsets in the page store.
 
 use std::collections::BTreeMap;
 
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
 
-/// Pages that are neighbours both in memory and in the store.
+/// A run of pages that is contiguous both in the address space and in the page store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// Their addresses in memory.
+    /// The address range in the process.
     pub span: Span,
-    /// Their offset in the store, in bytes.
+    /// The byte offset of the first page in the store.
     pub offset: u64,
 }
 
-/// The stored pages of one address space.
+/// The stored pages of one address space, as sorted, non-overlapping extents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extents(BTreeMap<u64, Tail>);
 
-/// An extent without its first address, which is the key.
+/// An extent without its start address, which is the map key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Tail {
     end: u64,
@@ -26,7 +25,7 @@ struct Tail {
 }
 
 impl Extent {
-    /// The part of the extent within `span`. It may be empty.
+    /// Returns the part of this extent that lies within `span`, which may be empty.
     #[must_use]
     pub fn within(self, span: Span) -> Self {
         let part = self.span.intersect(span);
@@ -57,7 +56,7 @@ impl Extents {
         self.iter().map(|extent| extent.span.bytes() / PAGE_BYTES).sum()
     }
 
-    /// All extents, in ascending order of their addresses.
+    /// Iterates over the extents in ascending address order.
     pub fn iter(&self) -> impl Iterator<Item = Extent> + '_ {
         self.0.iter().map(Extent::of)
     }
@@ -67,7 +66,7 @@ impl Extents {
         self.touching(span).map(move |extent| extent.within(span)).filter(|part| !part.span.is_empty())
     }
 
-    /// Adds an extent, and joins it with its neighbours. None of its pages may be stored already.
+    /// Adds an extent, merging it with contiguous neighbors. It must not overlap any existing extent.
     pub fn insert(&mut self, extent: Extent) {
         let Extent { mut span, mut offset } = extent;
         if span.is_empty() {
@@ -89,7 +88,7 @@ impl Extents {
         self.0.insert(span.start, Tail { end: span.end, offset });
     }
 
-    /// Removes the pages of `span`, and returns what was stored of them.
+    /// Removes the pages in `span`, and returns the removed extents.
     pub fn remove(&mut self, span: Span) -> Vec<Extent> {
         let touched: Vec<Extent> = self.touching(span).collect();
         for extent in &touched {
@@ -129,14 +128,14 @@ mod tests {
 
     use super::*;
 
-    /// First page, pages, and where to (to insert) or none (to remove).
+    /// First page, page count, and `Some` to insert (selecting the store offset) or `None` to remove.
     type Step = (u64, u64, Option<u64>);
 
     fn span(start: u64, pages: u64) -> Span {
         Span { start: start * PAGE_BYTES, end: (start + pages) * PAGE_BYTES }
     }
 
-    /// Page by page, after checking that neighbours are joined.
+    /// Converts extents to a page-by-page map, asserting that contiguous extents are merged.
     fn model(extents: &Extents) -> BTreeMap<u64, u64> {
         let all: Vec<Extent> = extents.iter().collect();
         for pair in all.windows(2) {
@@ -164,7 +163,7 @@ mod tests {
                 prop_assert_eq!(model(&removed), expected);
                 pages.retain(|page, _| !(start..start + count).contains(page));
                 if let Some(to) = to {
-                    // The same distance each time, so that neighbours often fit.
+                    // Use few distinct offsets, so that neighbors are often contiguous in the store.
                     extents.insert(Extent { span: span(start, count), offset: (start + to * 100) * PAGE_BYTES });
                     pages.extend((start..start + count).map(|page| (page, page + to * 100)));
                 }

@@ -1,8 +1,8 @@
-//! A store that is handed to another process, as two or three descriptors.
+//! A finalized page store, passed to another process as two or three file descriptors.
 //!
-//! The first descriptor is the index. It says how many bytes of pages lie in memory. Then it has for each process its
-//! number, its carried and missing ranges, and its extents. The numbers are little-endian and have eight bytes. Only the
-//! same program on the same machine reads an index, so it has no version.
+//! The first descriptor is the index. It holds the in-memory capacity and, for each process, its container
+//! PID, its excluded and missing ranges, and its extents. Integers are 64-bit little-endian. Only the same
+//! binary on the same node reads the index, so the format is unversioned.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,10 +18,10 @@ use super::backing::Backing;
 use super::extents::{Extent, Extents};
 use super::{ADDRESS_END, Stored};
 
-/// The bytes with which an index begins.
+/// Magic number at the start of the index.
 const MAGIC: u64 = u64::from_le_bytes(*b"draypgs2");
 
-/// A complete store. It consists of its descriptors.
+/// A finalized page store, as file descriptors that can be passed to the pager.
 #[derive(Debug)]
 pub struct SealedStore {
     index: OwnedFd,
@@ -29,10 +29,10 @@ pub struct SealedStore {
     spill: Option<OwnedFd>,
 }
 
-/// A store from which a pager reads. Pages that have been filled can be given up.
+/// A page store opened by the pager, which reads pages from it and frees them once they are filled.
 #[derive(Debug)]
 pub struct Taken {
-    /// The processes, by their numbers in the container.
+    /// Keyed by container PID.
     pub processes: BTreeMap<u32, TakenProcess>,
     backing: Backing,
 }
@@ -40,25 +40,22 @@ pub struct Taken {
 /// The stored memory of one process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TakenProcess {
-    /// The memory that CRIU hasn't carried. Pages of it that aren't stored are zeros.
+    /// The ranges excluded from the CRIU dump. Pages in them that aren't stored are zero.
     pub carried: Ranges,
-    /// The stored pages.
+    /// The pages that have slots in the store.
     pub pages: Extents,
-    /// Those of them whose contents are still to come.
+    /// The pages whose content must still be fetched from the source.
     pub missing: Ranges,
 }
 
-/// Why some descriptors aren't those of a store.
+/// An error while opening a [`SealedStore`].
 #[derive(Debug, Error)]
 pub enum UnsealError {
-    /// There are too few or too many descriptors.
-    #[error("a store has two or three descriptors, not {0}")]
+    #[error("invalid page store: expected 2 or 3 file descriptors, got {0}")]
     Descriptors(usize),
-    /// The index can't be read.
-    #[error("read a store's index")]
+    #[error("failed to read the page store index")]
     Read(#[source] io::Error),
-    /// The index has impossible contents.
-    #[error("a store's index has impossible contents: {0}")]
+    #[error("corrupt page store index: {0}")]
     Strange(&'static str),
 }
 
@@ -72,16 +69,16 @@ impl SealedStore {
         Ok(Self { index: index.into(), memory, spill })
     }
 
-    /// The descriptors, in the order in which they have to be sent.
+    /// Returns the descriptors in the order that [`SealedStore::from_fds`] expects.
     #[must_use]
     pub fn into_fds(self) -> Vec<OwnedFd> {
         [Some(self.index), Some(self.memory), self.spill].into_iter().flatten().collect()
     }
 
-    /// Takes descriptors that were received.
+    /// Reconstructs a sealed store from received descriptors.
     ///
     /// # Errors
-    /// When these can't be the descriptors of a store.
+    /// Fails unless there are two or three descriptors.
     pub fn from_fds(fds: Vec<OwnedFd>) -> Result<Self, UnsealError> {
         let count = fds.len();
         let mut fds = fds.into_iter();
@@ -91,10 +88,7 @@ impl SealedStore {
         }
     }
 
-    /// Reads the index.
-    ///
-    /// # Errors
-    /// When the index can't be read, or has impossible contents.
+    /// Opens the store by reading and validating its index.
     pub fn take(self) -> Result<Taken, UnsealError> {
         let mut index = File::from(self.index);
         let mut bytes = Vec::new();
@@ -105,26 +99,18 @@ impl SealedStore {
 }
 
 impl Taken {
-    /// Reads stored bytes.
-    ///
-    /// # Errors
-    /// When the bytes aren't there, or the disk fails.
+    /// Fills `bytes` from the store at `offset`.
     pub fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         self.backing.read(offset, bytes)
     }
 
-    /// Writes bytes that were missing.
-    ///
-    /// # Errors
-    /// When there is no room, or the disk fails.
+    /// Writes the content of fetched pages to their slots at `offset`.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.backing.write(offset, bytes)
     }
 
-    /// Gives up stored bytes, and frees their memory or disk space.
-    ///
-    /// # Errors
-    /// When the file system can't do that.
+    /// Frees the memory or disk space of a range, which then reads as zeros. The file system must support
+    /// hole punching.
     pub fn give_up(&self, offset: u64, bytes: usize) -> io::Result<()> {
         self.backing.punch(offset, bytes)
     }
@@ -148,16 +134,16 @@ fn encode(memory_bytes: u64, processes: &BTreeMap<u32, Stored>) -> Vec<u64> {
 }
 
 fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, TakenProcess>), &'static str> {
-    let (numbers, []) = bytes.as_chunks::<8>() else { return Err("its length is odd") };
+    let (numbers, []) = bytes.as_chunks::<8>() else { return Err("length is not a multiple of 8") };
     let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
-    let mut next = || numbers.next().ok_or("it is too short");
+    let mut next = || numbers.next().ok_or("truncated");
     if next()? != MAGIC {
-        return Err("it begins with something else");
+        return Err("bad magic number");
     }
     let memory_bytes = next()?;
     let mut processes = BTreeMap::new();
     for _ in 0..next()? {
-        let process = u32::try_from(next()?).map_err(|_| "a process has a large number")?;
+        let process = u32::try_from(next()?).map_err(|_| "PID out of range")?;
         let (spans, missing, extents) = (next()?, next()?, next()?);
         let mut taken = TakenProcess::default();
         for _ in 0..spans {
@@ -177,13 +163,13 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, TakenProcess>), &'static s
         }
         processes.insert(process, taken);
     }
-    if numbers.next().is_some() { Err("it is too long") } else { Ok((memory_bytes, processes)) }
+    if numbers.next().is_some() { Err("trailing data") } else { Ok((memory_bytes, processes)) }
 }
 
 fn span(start: u64, end: u64) -> Result<Span, &'static str> {
     let span = Span { start, end };
     if span.is_empty() || Span::new(start, end) != span || end > ADDRESS_END {
-        return Err("a span is no span");
+        return Err("invalid address range");
     }
     Ok(span)
 }

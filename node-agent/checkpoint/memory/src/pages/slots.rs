@@ -1,29 +1,29 @@
-//! Allocates room for pages in the store.
+//! Allocates space for pages in the page store.
 
 use std::collections::BTreeMap;
 
 use checkpoint_process::ranges::PAGE_BYTES;
 
-/// A piece of room, in bytes.
+/// A contiguous byte range in the page store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Room {
     pub(super) offset: u64,
     pub(super) bytes: u64,
 }
 
-/// The allocator. Room exists up to `end`, and the pieces in `free` aren't used.
+/// The page store's allocator. Everything below `end` is allocated, except for the ranges in `free`.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     end: u64,
-    /// The free pieces: start and length. They never touch each other, nor the end.
+    /// Free ranges, as offset to length. They are never adjacent to each other or to `end`.
     free: BTreeMap<u64, u64>,
 }
 
 impl Slots {
-    /// Takes `bytes` (whole pages), in as many pieces as necessary. Free room at the lowest offsets is used first, because
-    /// that lies in memory and not on a disk. New room comes last.
+    /// Allocates `bytes` (whole pages) in as many slots as necessary. Reuses the lowest free offsets first,
+    /// because those are in memory rather than on disk, and grows the store last.
     pub(super) fn take(&mut self, bytes: u64) -> Vec<Room> {
-        debug_assert!(bytes.is_multiple_of(PAGE_BYTES), "whole pages");
+        debug_assert!(bytes.is_multiple_of(PAGE_BYTES), "allocations must be whole pages");
         let mut taken = Vec::new();
         let mut wanted = bytes;
         while wanted > 0 {
@@ -42,7 +42,7 @@ impl Slots {
         taken
     }
 
-    /// Gives room back.
+    /// Frees a slot, merging it with adjacent free ranges.
     pub(super) fn give(&mut self, room: Room) {
         let Room { mut offset, mut bytes } = room;
         if let Some((before, length)) =
@@ -62,12 +62,12 @@ impl Slots {
         }
     }
 
-    /// The end of the room that is used.
+    /// Returns the end offset of the highest allocated slot.
     pub(super) fn end(&self) -> u64 {
         self.end
     }
 
-    /// How many bytes are used.
+    /// Returns the number of allocated bytes.
     pub(super) fn used(&self) -> u64 {
         self.end - self.free.values().sum::<u64>()
     }

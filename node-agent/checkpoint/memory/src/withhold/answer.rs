@@ -1,22 +1,23 @@
-//! Decides what CRIU is told. Pure: the questions to the kernel are passed in.
+//! Computes the pagemap results that CRIU sees, with excluded pages hidden. Pure: kernel queries are passed
+//! in as closures.
 
 use std::io;
 
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 use checkpoint_process::sys::pagemap::{Region, Scan, category};
 
-/// How many bytes `/proc/PID/pagemap` has for a page.
+/// Size of one page's entry in `/proc/PID/pagemap`.
 const ENTRY_BYTES: u64 = 8;
 
-/// Whether this is the scan by which CRIU finds the pages to dump. CRIU also scans for guard pages, and to see whether the
-/// kernel can scan at all.
+/// Returns whether this is the `PAGEMAP_SCAN` with which CRIU finds the pages to dump. CRIU also scans for
+/// guard pages, and to probe for kernel support.
 pub(super) fn looks_for_pages(scan: &Scan) -> bool {
     let asked = category::PRESENT | category::SWAPPED;
     scan.flags == 0 && scan.max_pages == 0 && scan.category_anyof_mask == asked && scan.vec_len > 0
 }
 
-/// Scans `span` without the withheld ranges, into at most `room` regions. Returns the regions, and the address at which the
-/// scan ended.
+/// Scans `span`, skipping the excluded ranges. Returns at most `room` regions and the address at which the
+/// scan stopped.
 pub(super) fn scan_rest(
     span: Span,
     room: usize,
@@ -32,14 +33,15 @@ pub(super) fn scan_rest(
                 return Ok((regions, at));
             }
             let rest = Span { start: at, end: gap.end };
-            // CRIU offers room for more regions than there can be, and to clear it would take longer than the scan.
+            // Allocate at most one region per page. CRIU's buffer is larger than needed, and zeroing that
+            // much would take longer than the scan.
             let most =
                 usize::try_from(rest.bytes() / PAGE_BYTES).map_or(room, |pages| room.min(found + pages));
             regions.resize(most, Region::default());
             let (more, end) = scan(rest, &mut regions[found..])?;
             regions.truncate(found + more);
             if end <= at {
-                return Err(io::Error::other("the scan did not advance"));
+                return Err(io::Error::other("PAGEMAP_SCAN made no progress"));
             }
             at = end;
         }
@@ -47,7 +49,7 @@ pub(super) fn scan_rest(
     Ok((regions, span.end))
 }
 
-/// Reads `bytes` bytes of the pagemap from `offset` on. The entries of withheld pages are zeros.
+/// Reads `bytes` bytes of the pagemap starting at `offset`, with the entries of excluded pages zeroed.
 pub(super) fn read_rest(
     offset: u64,
     bytes: usize,
@@ -77,7 +79,7 @@ mod tests {
         Span { start: start * PAGE_BYTES, end: end * PAGE_BYTES }
     }
 
-    /// A kernel to which every other page is present, a region each.
+    /// A fake `PAGEMAP_SCAN` that reports every even page as present, in a region of its own.
     fn kernel(span: Span, regions: &mut [Region]) -> io::Result<(usize, u64)> {
         let pages = span.start / PAGE_BYTES..span.end / PAGE_BYTES;
         let all: Vec<Region> = pages

@@ -1,4 +1,4 @@
-//! The seccomp filter, and how it gets into a running CRIU.
+//! The seccomp filter that intercepts CRIU's page queries, and its injection into a running CRIU.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -10,28 +10,29 @@ use checkpoint_process::sys::pagemap::PAGEMAP_SCAN;
 /// `AUDIT_ARCH_X86_64`.
 const ARCHITECTURE: u32 = 0xc000_003e;
 
-/// Offsets of fields in `struct seccomp_data`.
+/// Field offsets in `struct seccomp_data`.
 mod data {
     pub(super) const NUMBER: u32 = 0;
     pub(super) const ARCHITECTURE: u32 = 4;
-    /// The lower half of the second argument. The request of an ioctl has no upper half.
+    /// Lower 32 bits of the second argument, which hold the whole request number of an ioctl.
     pub(super) const REQUEST: u32 = 24;
-    /// The lower half of the third argument. Neither the flags of openat nor the `whence` of lseek have an upper half.
+    /// Lower 32 bits of the third argument, which hold the whole `flags` of openat or `whence` of lseek.
     pub(super) const THIRD: u32 = 32;
 }
 
-/// The only instructions a filter needs: `BPF_LD|BPF_W|BPF_ABS`, `BPF_JMP|BPF_JEQ|BPF_K`, `BPF_RET|BPF_K`.
+/// The classic BPF instructions that the filter needs: `BPF_LD|BPF_W|BPF_ABS`, `BPF_JMP|BPF_JEQ|BPF_K`,
+/// `BPF_RET|BPF_K`.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Load(u32),
-    /// Goes on with the next step if the loaded value is equal to the first number, else skips as many steps as the second
-    /// one says.
+    /// Continues if the loaded value equals the first field. Otherwise skips the number of instructions in
+    /// the second.
     UnlessSkip(u32, u8),
     Return(u32),
 }
 
-/// Numbers of system calls and requests, as a filter sees them.
-#[expect(clippy::cast_possible_truncation, reason = "calls and requests are 32-bit numbers in a filter")]
+/// Numbers of the intercepted syscalls and ioctl requests, as a seccomp filter sees them.
+#[expect(clippy::cast_possible_truncation, reason = "syscall and ioctl numbers are 32-bit in a seccomp filter")]
 mod wanted {
     pub(super) const IOCTL: u32 = libc::SYS_ioctl as u32;
     pub(super) const SCAN: u32 = super::PAGEMAP_SCAN as u32;
@@ -40,7 +41,8 @@ mod wanted {
     pub(super) const SEEK: u32 = libc::SYS_lseek as u32;
 }
 
-/// Reports the calls by which CRIU finds pages, and files that are opened for reading. Allows all other calls.
+/// Seccomp program that notifies the supervisor of CRIU's page queries and read-only opens, and allows all
+/// other syscalls.
 const PROGRAM: [Step; 18] = [
     Step::Load(data::ARCHITECTURE),
     Step::UnlessSkip(ARCHITECTURE, 15),
@@ -53,10 +55,10 @@ const PROGRAM: [Step; 18] = [
     Step::Load(data::THIRD),
     Step::UnlessSkip(libc::O_RDONLY.cast_unsigned(), 7),
     Step::Return(libc::SECCOMP_RET_USER_NOTIF),
-    // CRIU reads the pagemap where the kernel can't scan it (before Linux 6.7).
+    // CRIU reads the pagemap on kernels without `PAGEMAP_SCAN` (before Linux 6.7).
     Step::UnlessSkip(wanted::READ, 1),
     Step::Return(libc::SECCOMP_RET_USER_NOTIF),
-    // CRIU looks for the pages of shared memory as for the data of a file.
+    // CRIU finds the populated pages of shared memory with `SEEK_DATA`.
     Step::UnlessSkip(wanted::SEEK, 3),
     Step::Load(data::THIRD),
     Step::UnlessSkip(libc::SEEK_DATA.cast_unsigned(), 1),
@@ -65,7 +67,7 @@ const PROGRAM: [Step; 18] = [
 ];
 
 impl Step {
-    /// Encodes the step as a `struct sock_filter`: code, jump if true, jump if false, operand.
+    /// Encodes the instruction as a `struct sock_filter`: code, jump if true, jump if false, operand.
     fn encode(self) -> [u8; 8] {
         let (code, skip, operand): (u16, u8, u32) = match self {
             Self::Load(offset) => (0x20, 0, offset),
@@ -77,13 +79,13 @@ impl Step {
     }
 }
 
-/// The name of the file with which CRIU begins to look at a process.
+/// Name of the `/proc/PID` file from which CRIU reads a process's mappings.
 pub(super) const MAPPINGS: &[u8] = b"smaps\0";
 
-/// Waits until CRIU is at the gate, and has it install the filter there.
+/// Waits until CRIU blocks at the gate, injects the seccomp filter there, and returns the filter's listener.
 pub(super) fn install_at(gate: Gate, mut visit: Visit, criu: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
     let pid = visit.pid();
-    let failed = |cause: io::Error| InjectError::Trace { pid, what: "hold up", cause };
+    let failed = |cause: io::Error| InjectError::Trace { pid, what: "pause CRIU at the fanotify gate", cause };
     let waiting = gate.wait(criu).map_err(failed)?.ok_or(InjectError::Ended { pid })?;
     visit.stop(HELD_PATIENCE, || gate.open(&waiting).map_err(failed))?;
     visit.hold()?;
@@ -93,13 +95,13 @@ pub(super) fn install_at(gate: Gate, mut visit: Visit, criu: BorrowedFd<'_>) -> 
     listener
 }
 
-/// Has CRIU install the filter in itself. Returns the descriptor through which the filter reports calls.
+/// Makes CRIU install the seccomp filter and returns the listener descriptor for its notifications.
 fn install(visit: &mut Visit) -> Result<OwnedFd, InjectError> {
     visit.with_page(install_from)
 }
 
 fn install_from(visit: &mut Visit, page: u64) -> Result<OwnedFd, InjectError> {
-    // The page gets a struct sock_fprog, and the program behind it.
+    // Write a `struct sock_fprog` to the page, followed by the program.
     let program: Vec<u8> = PROGRAM.iter().flat_map(|step| step.encode()).collect();
     let header = [PROGRAM.len() as u64, page + 16];
     visit.write(page, &header.map(u64::to_ne_bytes).concat())?;
@@ -108,7 +110,7 @@ fn install_from(visit: &mut Visit, page: u64) -> Result<OwnedFd, InjectError> {
     let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
     let listener = visit.call(libc::SYS_seccomp, [mode, flags, page, 0, 0, 0])?;
     let listener = i32::try_from(listener).map_err(io::Error::other);
-    let listener = visit.trace("install a filter", listener)?;
+    let listener = visit.trace("install the seccomp filter", listener)?;
     let ours = visit.fetch(listener)?;
     visit.close(listener)?;
     Ok(ours)

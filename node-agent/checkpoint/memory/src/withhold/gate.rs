@@ -1,8 +1,8 @@
-//! Holds CRIU up at the right moment: when it opens a file that we have put in its way.
+//! Pauses CRIU at a precise point of a dump by blocking its open of a marker file, the gate.
 //!
-//! CRIU looks for the images of an earlier dump, which it calls `parent`. It does so after it has read the filters of all
-//! tasks, and before it looks at the first task's memory. The kernel lets it open that file only when we say so
-//! (fanotify(7)). If this process ends, the kernel lets CRIU go on.
+//! CRIU looks for the images of an earlier dump under the name `parent`, after reading the seccomp filters of
+//! all threads and before reading any memory. A fanotify(7) permission event blocks that open until we allow
+//! it. If this process exits, the kernel lets CRIU continue.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,17 +14,17 @@ use nix::sys::fanotify::{
 };
 use rustix::event::{PollFd, PollFlags, poll};
 
-/// The name under which CRIU looks for the images of an earlier dump.
+/// File name under which CRIU looks for the images of a parent dump.
 const NAME: &str = "parent";
 
-/// A file that CRIU can't open yet. It is removed when this is dropped.
+/// A marker file that blocks CRIU's open until it is explicitly allowed. The file is removed on drop.
 pub(super) struct Gate {
     events: Fanotify,
     path: PathBuf,
 }
 
 impl Gate {
-    /// Puts the file into the directory to which CRIU dumps.
+    /// Creates the gate file in CRIU's image directory.
     pub(super) fn close(images: &Path) -> io::Result<Self> {
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK;
         let events = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?;
@@ -34,7 +34,7 @@ impl Gate {
         Ok(gate)
     }
 
-    /// Waits until CRIU opens the file. Returns nothing if CRIU ends before that.
+    /// Waits until CRIU tries to open the gate file. Returns `None` if CRIU exits first.
     pub(super) fn wait(&self, criu: BorrowedFd<'_>) -> io::Result<Option<FanotifyEvent>> {
         loop {
             let mut either =
@@ -48,7 +48,7 @@ impl Gate {
         }
     }
 
-    /// Lets CRIU open the file.
+    /// Allows CRIU's pending open of the gate file.
     pub(super) fn open(&self, event: &FanotifyEvent) -> io::Result<()> {
         let waiting = event.fd().ok_or(io::ErrorKind::NotFound)?;
         Ok(self.events.write_response(FanotifyResponse::new(waiting.as_fd(), Response::FAN_ALLOW))?)
@@ -57,7 +57,8 @@ impl Gate {
 
 impl Drop for Gate {
     fn drop(&mut self) {
-        // Else CRIU would look there for pages, too. If the directory is gone, so is the file.
+        // Remove the file, or CRIU would also look for parent pages there. If the directory is gone, so is
+        // the file.
         let _gone = fs::remove_file(&self.path);
     }
 }

@@ -1,4 +1,4 @@
-//! The thread that answers CRIU's questions.
+//! The seccomp supervisor thread that emulates CRIU's intercepted syscalls.
 
 use checkpoint_process::{bounded, vmas};
 use std::collections::BTreeSet;
@@ -22,20 +22,20 @@ use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::notify::{self, Call, Reply};
 use checkpoint_process::sys::pagemap::{Region, Scan};
 
-/// How many bytes of a pagemap are read for CRIU at a time at most: those of 32 GiB.
+/// Maximum number of pagemap bytes read for CRIU in one syscall, which covers 32 GiB of memory.
 const MOST_READ: u64 = 64 << 20;
 
-/// Keeps the memory `carried` from the CRIU that runs as process `criu`, dumps to the directory `images`, and waits for an
-/// answer of ours. This lasts until that CRIU ends. The returned flag says whether it has begun.
+/// Excludes the memory ranges `carried` from a dump until CRIU exits. CRIU must be running as process `criu`,
+/// dumping to `images`, and waiting for a hook reply. The returned flag is set once the exclusion is active.
 pub fn withhold(criu: i32, images: &Path, carried: Carried) -> Result<Arc<AtomicBool>, InjectError> {
     let begun = Arc::new(AtomicBool::new(false));
-    // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS` the kernel holds nobody up, and CRIU dumps the memory, too. That takes time,
-    // and does no other harm.
+    // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`, the gate cannot block CRIU, which then dumps the memory
+    // too. That is slow but harmless.
     let Ok(gate) = Gate::close(images) else { return Ok(begun) };
     let (visit, criu) = (Visit::to(criu)?, Watched::new(criu)?);
     let tell = Arc::clone(&begun);
     let run = move || {
-        // This thread alone traces CRIU. If it fails, CRIU dumps the memory, too.
+        // Only this thread traces CRIU. If installing the filter fails, CRIU dumps the memory too.
         if let Ok(listener) = filter::install_at(gate, visit, criu.process.as_fd()) {
             tell.store(true, Ordering::Relaxed);
             let segments = segments(&carried);
@@ -46,7 +46,7 @@ pub fn withhold(criu: i32, images: &Path, carried: Carried) -> Result<Arc<Atomic
     Ok(begun)
 }
 
-/// The CRIU that is answered.
+/// The CRIU process whose syscalls are intercepted.
 struct Watched {
     pid: i32,
     process: OwnedFd,
@@ -57,14 +57,14 @@ struct Supervisor {
     criu: Watched,
     listener: OwnedFd,
     carried: Carried,
-    /// The inodes of shared memory that is carried.
+    /// Inodes of the excluded shared memory segments.
     segments: BTreeSet<u64>,
 }
 
-/// The inodes of the shared memory that is carried, whichever process carries it.
+/// Returns the inodes of the shared memory segments that are excluded in any process.
 fn segments(carried: &Carried) -> BTreeSet<u64> {
     let of = |(pid, ranges): (&i32, &Ranges)| {
-        // If a process's mappings can't be read, CRIU carries its shared memory, too.
+        // If a process's mappings cannot be read, CRIU dumps its shared memory too.
         let maps = bounded::text(format!("/proc/{pid}/maps")).unwrap_or_default();
         let ours = maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
         ours.map(|segment| segment.inode).collect::<Vec<_>>()
@@ -74,7 +74,7 @@ fn segments(carried: &Carried) -> BTreeSet<u64> {
 
 impl Watched {
     fn new(pid: i32) -> Result<Self, InjectError> {
-        let failed = |cause: io::Error| InjectError::Trace { pid, what: "watch", cause };
+        let failed = |cause: io::Error| InjectError::Trace { pid, what: "open CRIU's pidfd and memory", cause };
         let process = Pid::from_raw(pid)
             .ok_or(rustix::io::Errno::SRCH)
             .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()))
@@ -85,11 +85,11 @@ impl Watched {
 }
 
 impl Supervisor {
-    /// Answers until CRIU and all processes that it has forked have ended.
+    /// Handles seccomp notifications until CRIU and all its children have exited.
     fn run(&self) {
         notify::take_turns(self.listener.as_fd());
         while self.is_asked() {
-            // An interrupted call can't be received or answered any more.
+            // An interrupted syscall can no longer be received or replied to.
             if let Ok(call) = notify::receive(self.listener.as_fd()) {
                 let reply = self.answer(&call).unwrap_or(Reply::GoesOn);
                 let _gone = notify::reply(self.listener.as_fd(), &call, reply);
@@ -108,7 +108,7 @@ impl Supervisor {
         }
     }
 
-    /// The answer to a call. An error means that the kernel has to answer.
+    /// Computes the reply to an intercepted syscall. On error, the caller passes the syscall to the kernel.
     fn answer(&self, call: &Call) -> io::Result<Reply> {
         match i64::from(call.number) {
             libc::SYS_openat => return self.answer_open(call),
@@ -123,8 +123,8 @@ impl Supervisor {
         }
     }
 
-    /// Gives CRIU the mappings of a process whose memory is withheld, without the figures for which the kernel would look
-    /// at all pages.
+    /// Handles CRIU opening the `smaps` of a process with excluded memory: substitutes a file without the
+    /// statistics that make the kernel walk every page.
     fn answer_open(&self, call: &Call) -> io::Result<Reply> {
         let [dir, path, ..] = call.arguments;
         let mut name = [0; filter::MAPPINGS.len()];
@@ -140,16 +140,17 @@ impl Supervisor {
         notify::give(self.listener.as_fd(), call, file.as_fd()).map(|()| Reply::Given)
     }
 
-    /// Answers that carried shared memory has no data. For shared memory of System V a fork of CRIU asks.
+    /// Handles `SEEK_DATA` by reporting that excluded shared memory has no data. For System V shared memory,
+    /// the caller is a child of CRIU.
     fn answer_seek(&self, call: &Call) -> io::Result<Reply> {
         let subject = fs::metadata(format!("/proc/{}/fd/{}", call.pid, call.arguments[0]))?;
         let is_carried = self.segments.contains(&subject.ino()) && maps::is_shared_memory(subject.dev());
         Ok(if is_carried { Reply::Returns(-i64::from(libc::ENXIO)) } else { Reply::GoesOn })
     }
 
-    /// The pagemap that a call is about, and what is withheld of its process.
+    /// Returns the pagemap that a syscall targets and the excluded ranges of that pagemap's process.
     fn subject(&self, call: &Call) -> io::Result<Option<(OwnedFd, &Ranges)>> {
-        // Helpers that CRIU forks have the filter, too, and numbers of descriptors of their own.
+        // CRIU's forked helpers inherit the filter but have their own descriptor tables.
         if call.pid != self.criu.pid {
             return Ok(None);
         }
@@ -188,10 +189,10 @@ impl Supervisor {
         Ok(Reply::Returns(bytes as i64))
     }
 
-    /// Writes to CRIU's memory, if its call still waits.
+    /// Writes to CRIU's memory, provided that the intercepted syscall is still pending.
     fn write(&self, call: &Call, address: u64, bytes: &[u8]) -> io::Result<()> {
         if !notify::is_waiting(self.listener.as_fd(), call) {
-            return Err(io::Error::other("the call is gone"));
+            return Err(io::Error::other("the intercepted syscall is no longer pending"));
         }
         self.criu.memory.write_all_at(bytes, address)
     }

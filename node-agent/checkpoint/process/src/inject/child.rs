@@ -1,17 +1,17 @@
-//! Visits that are finished even if this process is killed.
+//! Syscall injection sessions that complete even if the calling process is killed.
 //!
-//! During a visit only the tracer knows the registers and blocked signals that the process gets back afterwards. If the
-//! agent itself were the tracer and were killed between two calls, the kernel would let the process run on as it is: at a
-//! foreign place in its code, and with all signals blocked. So a child of the agent makes the visit. The child goes on when
-//! its parent dies.
+//! During a session, only the tracer holds the tracee's saved registers and signal mask. If the agent were
+//! the tracer and were killed between two syscalls, the kernel would resume the tracee at the wrong
+//! instruction with all signals blocked. So a forked child of the agent runs the session, and finishes it
+//! even if its parent dies.
 //!
 //! ```text
-//! parent: finds the instruction ─► forks ─► waits for the answer, but not for ever
-//! child:                             └─► visit ─► all is put back ─► answers with the descriptor ─► ends
+//! parent: finds the instruction ─► forks ─► waits for the reply, with a timeout
+//! child:                             └─► injects ─► restores the tracee ─► sends the descriptor ─► exits
 //! ```
 //!
-//! The parent may have other threads. Their locks are held for ever in the child. So the child allocates nothing after the
-//! fork, and writes nothing but its answer.
+//! Locks held by the parent's other threads are never released in the child. So after the fork, the child
+//! must not allocate, and writes nothing but its reply.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -31,26 +31,27 @@ use super::tracee::{Visit, trace};
 use super::{InjectError, pay};
 use crate::sys::fork::fork_with;
 
-/// How long the parent waits for the answer. It takes longer only if the process has been frozen meanwhile, or if its other
-/// threads resist the visit.
+/// Timeout for the injecting child's reply. It expires only if the tracee was frozen during the session or
+/// its other threads interfere.
 const PATIENCE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
-/// Has a child process make a [visit](super::visit) that results in a descriptor. If the caller is killed meanwhile, the
-/// visited process still gets back all that it had. `errand` must not allocate.
+/// Runs a [syscall injection session](super::visit) in a forked child and returns the descriptor that it
+/// produces. The tracee's state is restored even if the caller is killed. `errand` must not allocate.
 ///
 /// # Errors
-/// The errors of a visit. If there is no answer in time, the child stays until the visited process has all it had.
+/// Fails if the session fails or times out. After a timeout, the child keeps running until it has restored
+/// the tracee.
 pub fn visit_by_child(
     pid: i32,
     errand: impl FnOnce(&mut Visit) -> Result<OwnedFd, InjectError>,
 ) -> Result<OwnedFd, InjectError> {
     let visit = Visit::to(pid)?;
     let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
-    let (ours, theirs) = pair.map_err(|errno| trace(pid, "start a visit", errno.into()))?;
+    let (ours, theirs) = pair.map_err(|errno| trace(pid, "create a socket pair", errno.into()))?;
     let [process, memory] = visit.descriptors();
     let keep = [process, memory, theirs.as_raw_fd()];
     let child = fork_with(keep, || answer(&theirs, &pay(visit, super::PATIENCE, errand)));
-    let child = child.map_err(|cause| trace(pid, "start a visit", cause))?;
+    let child = child.map_err(|cause| trace(pid, "fork the tracer", cause))?;
     drop(theirs);
     let waited = retry_on_intr(|| poll(&mut [PollFd::new(&ours, PollFlags::IN)], Some(&PATIENCE)));
     let child = Pid::from_raw(child);
@@ -59,12 +60,12 @@ pub fn visit_by_child(
         return Err(InjectError::Busy { pid });
     }
     let answer = receive(&ours);
-    // The child has answered, and ends by itself.
+    // The child has replied and exits on its own.
     let _reaped = waitpid(child, None);
     answer.map_err(|cause| error(pid, cause))
 }
 
-/// Sends the descriptor, or the number of an error.
+/// Sends the resulting descriptor, or an errno, to the parent.
 fn answer(socket: &OwnedFd, done: &Result<OwnedFd, InjectError>) {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -73,7 +74,7 @@ fn answer(socket: &OwnedFd, done: &Result<OwnedFd, InjectError>) {
         control.push(SendAncillaryMessage::ScmRights(descriptor));
     }
     let number = descriptor.as_ref().map_or_else(|error| number(error), |_| 0).to_ne_bytes();
-    // If the parent has ended, nobody needs the answer.
+    // If the parent has exited, nobody needs the reply.
     let _heard = sendmsg(socket, &[IoSlice::new(&number)], &mut control, SendFlags::NOSIGNAL);
 }
 
@@ -92,7 +93,7 @@ fn receive(socket: &OwnedFd) -> io::Result<OwnedFd> {
     })
 }
 
-/// The system's error number that stands for an error.
+/// Encodes an injection error as an errno for the reply to the parent.
 fn number(error: &InjectError) -> i32 {
     match error {
         InjectError::Busy { .. } => libc::EBUSY,
@@ -106,7 +107,8 @@ fn number(error: &InjectError) -> i32 {
     }
 }
 
-/// The error for such a number. Only those that callers tell apart get a variant of their own.
+/// Decodes the errno in the child's reply. Only the errors that callers distinguish map back to their own
+/// variant.
 fn error(pid: i32, cause: io::Error) -> InjectError {
     match cause.raw_os_error() {
         Some(libc::EBUSY) => InjectError::Busy { pid },

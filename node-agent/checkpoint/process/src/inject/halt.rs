@@ -1,4 +1,4 @@
-//! Stops a whole process for a moment.
+//! Briefly stops all threads of a process with ptrace.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,17 +13,17 @@ use super::InjectError;
 use super::wait::{Tracee, is_alive};
 use crate::sys::ptrace;
 
-/// How long all threads together may take to stop. Those that have stopped stand still meanwhile.
+/// Total timeout for stopping all threads of a process. Threads that have already stopped stay paused while
+/// waiting.
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// Stops every thread of `pid`, does `work`, and lets them go on.
+/// Stops every thread of `pid`, runs `work`, and resumes the threads.
 ///
 /// # Errors
-/// When a thread doesn't stop in time, because it waits for something that can't be interrupted. `work` has not been called
-/// then.
+/// Fails without calling `work` if a thread in uninterruptible sleep does not stop in time.
 pub fn halted<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, InjectError> {
-    // A thread of its own traces the process, for the reasons that `visit` has. When it ends, the kernel lets go of all
-    // threads.
+    // Trace from a dedicated thread, as syscall injection does. When that thread exits, the kernel detaches
+    // from all tracees.
     thread::scope(|scope| {
         let tracer = thread::Builder::new().name("halt".to_owned()).spawn_scoped(scope, move || {
             let seize = |cause: io::Error| InjectError::Seize { pid, cause };
@@ -39,7 +39,7 @@ pub fn halted<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, I
     })
 }
 
-/// Stops threads until none runs. A thread that still runs can start another one.
+/// Stops threads until none is running. Loops because a running thread can spawn another.
 fn stop_all(pid: i32, process: &OwnedFd) -> Result<(), InjectError> {
     let deadline = Instant::now() + PATIENCE;
     let mut stopped = BTreeSet::new();
@@ -60,7 +60,7 @@ fn stop(pid: i32, thread: i32, process: &OwnedFd, deadline: Instant) -> Result<(
         .and_then(|()| ptrace::interrupt(thread))
         .map_err(|cause| InjectError::Seize { pid, cause })
         .and_then(|()| Tracee { pid: thread, process }.await_first_stop(deadline));
-    // A thread that has ended, or is about to end, writes nothing any more.
+    // A thread that has exited or is exiting no longer writes to memory.
     if stopped.is_err() && !is_alive(thread) { Ok(()) } else { stopped }
 }
 

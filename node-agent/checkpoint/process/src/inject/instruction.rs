@@ -1,4 +1,4 @@
-//! Finds an instruction in a process that makes a system call.
+//! Finds a `syscall` instruction in another process's memory.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -8,22 +8,22 @@ use std::os::unix::fs::FileExt;
 use super::InjectError;
 use super::tracee::trace;
 
-/// The instruction `syscall` of x86-64.
+/// Encoding of the x86-64 `syscall` instruction.
 pub(super) const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
 /// A range of executable memory.
 #[derive(Debug, PartialEq, Eq)]
 enum Code {
-    /// The vDSO: the kernel's own code, which nearly every process has.
+    /// The vDSO, which the kernel maps into nearly every process.
     Vdso(Range<u64>),
-    /// Code of the process itself.
+    /// Executable memory mapped by the process itself.
     Own(Range<u64>),
 }
 
-/// The address of a `syscall` instruction in the process. It is in the vDSO, or else in any code that the process has
-/// mapped.
+/// Returns the address of a `syscall` instruction in the process. Searches the vDSO first, then the other
+/// executable mappings.
 pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectError> {
-    let failed = |cause| trace(pid, "read the mappings", cause);
+    let failed = |cause| trace(pid, "read the memory mappings", cause);
     let maps = BufReader::new(File::open(format!("/proc/{pid}/maps")).map_err(failed)?);
     let (mut own, mut is_alive) = (Vec::new(), false);
     for line in maps.split(b'\n') {
@@ -44,8 +44,8 @@ pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectErr
     own.iter().find_map(|range| search(memory, range)).ok_or(InjectError::NoInstruction { pid })
 }
 
-/// Parses a line of `/proc/PID/maps`, and returns the memory if it is executable (proc_pid_maps(5)). The names of the
-/// kernel's own mappings are in brackets. The name of a file begins with a slash, and can end in anything.
+/// Parses a line of `/proc/PID/maps` and returns its range if it is executable (proc_pid_maps(5)). Kernel
+/// mappings have bracketed names. A file name starts with a slash but can end in anything.
 fn code(line: &[u8]) -> Option<Code> {
     let mut fields = line.splitn(6, |byte| *byte == b' ');
     let (addresses, access) = (std::str::from_utf8(fields.next()?).ok()?, fields.next()?);

@@ -1,13 +1,10 @@
-//! Memory in another process for the arguments and results of its calls.
+//! A scratch page in the tracee for the arguments and results of injected syscalls.
 
 use super::{InjectError, Visit};
 use crate::ranges::PAGE_BYTES;
 
 impl Visit {
-    /// Has the process map a page, lends `work` that page's address, and has the process unmap it.
-    ///
-    /// # Errors
-    /// When the process has no room for a page, or `work` fails.
+    /// Maps a scratch page in the tracee, calls `work` with its address, and unmaps it.
     pub fn with_page<T>(
         &mut self,
         work: impl FnOnce(&mut Self, u64) -> Result<T, InjectError>,

@@ -1,4 +1,4 @@
-//! Hands descriptors to another process, over a pair of sockets that exists for only as long as that takes.
+//! Passes file descriptors to a tracee over a temporary socket pair.
 
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
@@ -8,24 +8,24 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 
 use super::{InjectError, Visit};
 
-/// The offsets of what lies in the page that the process maps for this. The sizes are those of x86-64's ABI.
+/// Offsets of the data structures in the tracee's scratch page. Sizes follow the x86-64 ABI.
 mod layout {
     pub(super) const SOCKETS: u64 = 0;
     pub(super) const MESSAGE: u64 = 64;
     pub(super) const PART: u64 = 128;
     pub(super) const DATA: u64 = 192;
     pub(super) const CONTROL: u64 = 256;
-    /// The length of a control message: a header of 16 bytes and one descriptor, rounded up to eight bytes.
+    /// Length of the control message: a 16-byte header and one descriptor, padded to a multiple of 8 bytes.
     pub(super) const CONTROL_BYTES: u64 = 24;
-    /// The offset of the descriptor within the control message.
+    /// Offset of the descriptor, which follows the control message header.
     pub(super) const DESCRIPTOR: u64 = CONTROL + 16;
 }
 
 impl Visit {
-    /// Gives the process a duplicate of `fd` that is closed on exec. Returns the number that the duplicate has there.
+    /// Installs a close-on-exec duplicate of `fd` in the tracee and returns its descriptor number there.
     ///
     /// # Errors
-    /// When the process can't have three more descriptors, or another page.
+    /// Fails if the tracee cannot open three more descriptors or map another page.
     pub fn hand_over(&mut self, fd: BorrowedFd<'_>) -> Result<i32, InjectError> {
         self.with_page(|visit, page| visit.hand_over_by(page, fd))
     }
@@ -53,7 +53,8 @@ impl Visit {
     }
 
     fn receive_from(&mut self, socket: i32, page: u64) -> Result<i32, InjectError> {
-        // struct iovec, and struct msghdr: name, its length, parts, their number, control, its length, flags.
+        // Write a `struct iovec`, then a `struct msghdr`: name, namelen, iov, iovlen, control, controllen,
+        // flags.
         self.write_words(page + layout::PART, &[page + layout::DATA, 1])?;
         let message = [0, 0, page + layout::PART, 1, page + layout::CONTROL, layout::CONTROL_BYTES, 0];
         self.write_words(page + layout::MESSAGE, &message)?;
@@ -61,8 +62,9 @@ impl Visit {
         let flags = bits(libc::MSG_CMSG_CLOEXEC | libc::MSG_DONTWAIT);
         self.call(libc::SYS_recvmsg, [bits(socket), page + layout::MESSAGE, flags, 0, 0, 0])?;
         match self.read_number(page + layout::DESCRIPTOR)? {
-            // The message arrived without the descriptor. The process may have as many as it is allowed to.
-            ..0 => self.trace("hand over a descriptor", Err(rustix::io::Errno::MFILE.into())),
+            // The message arrived without the descriptor, probably because the tracee is at its descriptor
+            // limit.
+            ..0 => self.trace("install a descriptor", Err(rustix::io::Errno::MFILE.into())),
             number => Ok(number),
         }
     }
@@ -79,7 +81,7 @@ impl Visit {
     }
 }
 
-/// An int as a register holds it.
+/// Zero-extends a C `int` to a register value.
 fn bits(value: i32) -> u64 {
     value.cast_unsigned().into()
 }

@@ -1,4 +1,4 @@
-//! A stopped thread that makes calls for us.
+//! Drives a ptrace-stopped thread through injected syscalls.
 
 use std::fs::File;
 use std::io;
@@ -14,10 +14,10 @@ use super::wait::{Tracee, passed_on};
 use super::{CALL_PATIENCE, InjectError};
 use crate::sys::ptrace::{self, Registers, Resume, Stop};
 
-/// The code segment of 64-bit programs.
+/// Code segment selector of 64-bit user code.
 const NATIVE_CODE: u64 = 0x33;
 
-/// A process whose first thread stands still and makes calls for us.
+/// A syscall injection session with a process whose main thread is ptrace-stopped.
 #[derive(Debug)]
 pub struct Visit {
     pid: i32,
@@ -27,21 +27,22 @@ pub struct Visit {
     state: State,
 }
 
-/// The stages of a visit.
+/// The state of the tracee in a syscall injection session.
 #[derive(Debug)]
 enum State {
-    /// Nothing has been done to the process, or it has been let go.
+    /// The tracee has not been attached yet, or has been detached.
     Apart,
-    /// The process is traced and stopped, and nothing of it has been changed.
+    /// The tracee is attached and stopped, but unmodified.
     Seized,
-    /// The process is at a stop at which its registers can be put back.
+    /// The tracee's state is saved, and it is at a ptrace stop where its registers can be restored.
     Held(Found),
-    /// The process has made calls, and has to come back to a stop of that kind first.
+    /// The tracee has executed injected syscalls and must return to an interrupt stop before its registers
+    /// are restored.
     Called(Found),
 }
 
 impl Visit {
-    /// Gathers what a visit needs, and does nothing to the process.
+    /// Opens the process's pidfd and memory and finds a `syscall` instruction, without attaching to it.
     pub fn to(pid: i32) -> Result<Self, InjectError> {
         let seize = |cause: io::Error| InjectError::Seize { pid, cause };
         let process = Pid::from_raw(pid)
@@ -50,14 +51,14 @@ impl Visit {
             .map_err(|errno| seize(errno.into()))?;
         let memory =
             File::options().read(true).write(true).open(format!("/proc/{pid}/mem")).map_err(seize)?;
-        // The instruction is looked for while the process still runs, which saves time. It is checked again when the
-        // process stands still.
+        // Search for the instruction while the process is still running, to shorten its pause. It is verified
+        // again once the process has stopped.
         let instruction = find_instruction(pid, &memory)?;
         Ok(Self { pid, process, memory, instruction, state: State::Apart })
     }
 
-    /// Stops the process, and changes nothing of it yet. If the process waits for something without which it can't stop,
-    /// `free` lets it go on.
+    /// Attaches to the process and stops it without modifying it. `free` runs after the interrupt, to release
+    /// a process that is blocked in a way that keeps it from stopping.
     pub fn stop(
         &mut self,
         patience: Duration,
@@ -71,7 +72,8 @@ impl Visit {
         Ok(())
     }
 
-    /// Visits a process that this thread traces already, and that has just left a system call. It stays traced and stopped.
+    /// Injects syscalls into a process that this thread already traces and that is at a syscall-exit stop.
+    /// The process stays attached and stopped.
     pub fn between_calls<T>(
         pid: i32,
         errand: impl FnOnce(&mut Self) -> Result<T, InjectError>,
@@ -86,12 +88,13 @@ impl Visit {
         done
     }
 
-    /// The descriptors through which the process is reached.
+    /// Returns the tracee's pidfd and `/proc/PID/mem` descriptor.
     pub(super) fn descriptors(&self) -> [RawFd; 2] {
         [self.process.as_raw_fd(), self.memory.as_raw_fd()]
     }
 
-    /// Prepares the stopped process for calls.
+    /// Prepares the stopped tracee for injection: saves its state, suspends its seccomp filters and blocks
+    /// signals.
     pub fn hold(&mut self) -> Result<(), InjectError> {
         let found = Found::read(self.pid, &self.memory)?;
         if found.registers.cs != NATIVE_CODE {
@@ -100,33 +103,34 @@ impl Visit {
         if read_array(&self.memory, self.instruction).ok() != Some(SYSCALL) {
             return Err(InjectError::NoInstruction { pid: self.pid });
         }
-        // The filters are suspended only now. Until it stopped, the process ran, and its filters had to be in force.
-        self.trace("suspend the filters", ptrace::suspend_filters(self.pid))?;
-        // From here on only the two signals arrive that can't be blocked.
+        // Suspend seccomp only now. The filters had to stay in force while the process was still running.
+        self.trace("suspend seccomp filters", ptrace::suspend_filters(self.pid))?;
+        // From here on, only SIGKILL and SIGSTOP are delivered.
         self.trace("block signals", ptrace::set_signal_mask(self.pid, !0))?;
         self.state = State::Held(found);
         Ok(())
     }
 
-    /// The id of the visited process.
+    /// Returns the PID of the tracee.
     #[must_use]
     pub fn pid(&self) -> i32 {
         self.pid
     }
 
-    /// Has the process make a system call that doesn't wait. Returns what the call returns.
+    /// Injects a non-blocking syscall into the tracee and returns its result.
     ///
     /// # Errors
-    /// [`InjectError::Call`] when the call fails. Other errors when the process can't be steered.
+    /// Returns [`InjectError::Call`] if the syscall fails, and other variants if the tracee cannot be
+    /// controlled.
     pub fn call(&mut self, number: i64, arguments: [u64; 6]) -> Result<u64, InjectError> {
         let (State::Held(found) | State::Called(found)) = self.state else {
-            return Err(trace(self.pid, "steer", io::ErrorKind::NotConnected.into()));
+            return Err(trace(self.pid, "run a syscall", io::ErrorKind::NotConnected.into()));
         };
         self.state = State::Called(found);
         let registers = Registers {
             rip: self.instruction,
             rax: number.cast_unsigned(),
-            // Tells the kernel that the process is in no call, so that no call is restarted.
+            // Marks the tracee as not being in a syscall, so the kernel does not restart one.
             orig_rax: !0,
             rdi: arguments[0],
             rsi: arguments[1],
@@ -154,40 +158,28 @@ impl Visit {
         }
     }
 
-    /// A duplicate of one of the process's descriptors.
-    ///
-    /// # Errors
-    /// When the process has no such descriptor.
+    /// Duplicates one of the tracee's descriptors into this process (pidfd_getfd(2)).
     pub fn fetch(&self, number: i32) -> Result<OwnedFd, InjectError> {
         let fetched = pidfd_getfd(self.process.as_fd(), number, PidfdGetfdFlags::empty());
-        self.trace("fetch a descriptor", fetched.map_err(io::Error::from))
+        self.trace("duplicate a descriptor", fetched.map_err(io::Error::from))
     }
 
-    /// Closes one of the process's descriptors.
-    ///
-    /// # Errors
-    /// When the process has no such descriptor.
+    /// Closes one of the tracee's descriptors.
     pub fn close(&mut self, number: i32) -> Result<(), InjectError> {
         self.call(libc::SYS_close, [number.cast_unsigned().into(), 0, 0, 0, 0, 0]).map(drop)
     }
 
-    /// Reads the process's memory, whatever its protection.
-    ///
-    /// # Errors
-    /// When the process has nothing mapped there.
+    /// Reads the tracee's memory regardless of page protection. Fails if the range is not mapped.
     pub fn read(&self, address: u64, into: &mut [u8]) -> Result<(), InjectError> {
         self.trace("read memory", self.memory.read_exact_at(into, address))
     }
 
-    /// Writes to the process's memory, whatever its protection.
-    ///
-    /// # Errors
-    /// When the process has nothing mapped there.
+    /// Writes to the tracee's memory regardless of page protection. Fails if the range is not mapped.
     pub fn write(&self, address: u64, bytes: &[u8]) -> Result<(), InjectError> {
         self.trace("write memory", self.memory.write_all_at(bytes, address))
     }
 
-    /// Puts everything back, and lets the process go.
+    /// Restores the tracee's saved state and detaches from it.
     pub fn end(mut self) -> Result<(), InjectError> {
         self.leave()
     }
@@ -198,25 +190,25 @@ impl Visit {
             State::Seized => {}
             State::Held(found) => self.unblock(&found)?,
             State::Called(found) => {
-                // The process goes to a stop like the one at which it was found. There the kernel decides whether to
-                // restart a call.
-                self.trace("interrupt", ptrace::interrupt(self.pid))?;
+                // Bring the tracee to an interrupt stop like the initial one, where the kernel decides
+                // whether to restart its original syscall.
+                self.trace("interrupt the thread", ptrace::interrupt(self.pid))?;
                 self.run_to(Resume::Freely, Stop::Trap)?;
                 self.put_back(&found)?;
                 self.unblock(&found)?;
             }
         }
-        self.trace("let go", ptrace::detach(self.pid))
+        self.trace("detach", ptrace::detach(self.pid))
     }
 
-    /// Lets the process run until it has entered the call that it is to make. In a frozen cgroup (version 2) the process
-    /// stops for us, but runs no further. Then it is put back to where it was.
+    /// Runs the tracee until it enters the injected syscall. In a frozen v2 cgroup, the tracee stops for
+    /// ptrace but makes no progress; its registers are then restored and this fails.
     fn enter_call(&mut self, found: Found) -> Result<(), InjectError> {
         let tracee = self.tracee();
         let deadline = Instant::now() + CALL_PATIENCE;
         let mut signal = 0;
         loop {
-            self.trace("resume", ptrace::resume(self.pid, Resume::ToCall, signal))?;
+            self.trace("resume the thread", ptrace::resume(self.pid, Resume::ToCall, signal))?;
             match tracee.await_stop(Some(deadline)) {
                 Ok(Stop::Call) => return Ok(()),
                 Ok(stop) => signal = passed_on(stop),
@@ -224,7 +216,7 @@ impl Visit {
                 Err(error) => return Err(error),
             }
         }
-        self.trace("interrupt", ptrace::interrupt(self.pid))?;
+        self.trace("interrupt the thread", ptrace::interrupt(self.pid))?;
         if tracee.await_stop(None)? == Stop::Call {
             return Ok(());
         }
@@ -233,8 +225,8 @@ impl Visit {
         Err(InjectError::Busy { pid: self.pid })
     }
 
-    /// Whether the process has entered the call that it is to make. Its other threads may have changed its code. Another
-    /// call is prevented here, because the process's filters are suspended.
+    /// Returns whether the tracee entered the intended syscall; its other threads may have changed its code.
+    /// Any other syscall is canceled here, because the tracee's seccomp filters are suspended.
     fn has_entered(&self, wanted: &Registers) -> Result<bool, InjectError> {
         let found = self.trace("read registers", ptrace::registers(self.pid))?;
         let arguments = |of: &Registers| [of.rdi, of.rsi, of.rdx, of.r10, of.r8, of.r9];
@@ -248,18 +240,19 @@ impl Visit {
         Ok(is_ours)
     }
 
-    /// Lets the process finish the call that it has entered. If the call waits for something after all, it is interrupted.
+    /// Runs the tracee until it exits the injected syscall. The syscall is interrupted if it blocks
+    /// unexpectedly.
     fn leave_call(&self) -> Result<(), InjectError> {
         let mut deadline = Some(Instant::now() + CALL_PATIENCE);
-        self.trace("resume", ptrace::resume(self.pid, Resume::ToCall, 0))?;
+        self.trace("resume the thread", ptrace::resume(self.pid, Resume::ToCall, 0))?;
         loop {
             match self.tracee().await_stop(deadline) {
                 Ok(Stop::Call) => return Ok(()),
                 Ok(stop) => {
-                    self.trace("resume", ptrace::resume(self.pid, Resume::ToCall, passed_on(stop)))?;
+                    self.trace("resume the thread", ptrace::resume(self.pid, Resume::ToCall, passed_on(stop)))?;
                 }
                 Err(InjectError::Busy { .. }) => {
-                    self.trace("interrupt", ptrace::interrupt(self.pid))?;
+                    self.trace("interrupt the thread", ptrace::interrupt(self.pid))?;
                     deadline = None;
                 }
                 Err(error) => return Err(error),
@@ -267,7 +260,8 @@ impl Visit {
         }
     }
 
-    /// Puts the registers back. The process must be at a stop like the one at which it was found.
+    /// Restores the saved registers and rseq pointer. The tracee must be at the same kind of ptrace stop as
+    /// when they were saved.
     fn put_back(&self, found: &Found) -> Result<(), InjectError> {
         self.set_registers(&found.registers)?;
         match &found.critical {
@@ -277,24 +271,25 @@ impl Visit {
     }
 
     fn unblock(&self, found: &Found) -> Result<(), InjectError> {
-        self.trace("unblock signals", ptrace::set_signal_mask(self.pid, found.mask))
+        self.trace("restore the signal mask", ptrace::set_signal_mask(self.pid, found.mask))
     }
 
     fn set_registers(&self, registers: &Registers) -> Result<(), InjectError> {
         self.trace("set registers", ptrace::set_registers(self.pid, registers))
     }
 
-    /// Lets the process run until the stop `wanted`, however long that takes. It can't be let go before that.
+    /// Runs the tracee until it reaches the stop `wanted`. There is no timeout, because detaching earlier is
+    /// not possible.
     fn run_to(&self, how: Resume, wanted: Stop) -> Result<(), InjectError> {
         let tracee = self.tracee();
         let mut signal = 0;
         loop {
-            self.trace("resume", ptrace::resume(self.pid, how, signal))?;
+            self.trace("resume the thread", ptrace::resume(self.pid, how, signal))?;
             let stop = tracee.await_stop(None)?;
             if stop == wanted {
                 return Ok(());
             }
-            // A stop signal takes effect when the process has been let go.
+            // A stop signal takes effect after detaching.
             signal = passed_on(stop);
         }
     }
@@ -310,7 +305,8 @@ impl Visit {
 
 impl Drop for Visit {
     fn drop(&mut self) {
-        // This does something only after a panic in the errand. If it fails, the end of the tracing thread does the rest.
+        // Has an effect only if the session's callback panicked. If it fails, the tracer thread's exit
+        // detaches the tracee.
         let _ended = self.leave();
     }
 }

@@ -14,28 +14,29 @@ use super::InjectError;
 use super::tracee::trace;
 use crate::sys::ptrace::{self, Resume, Stop};
 
-/// How often we only yield the processor between two looks, before we sleep between them. A stop takes some 20
-/// microseconds.
+/// Number of polls for a ptrace stop that only yield the CPU, before polling falls back to sleeping. A stop
+/// takes about 20 microseconds.
 const YIELDS: u32 = 50;
 
-/// How long we sleep between two looks.
+/// Sleep interval between polls for a ptrace stop.
 const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000 };
 
-/// A traced thread that is waited for.
+/// A ptraced thread to wait for.
 pub(super) struct Tracee<'a> {
     pub(super) pid: i32,
     pub(super) process: &'a OwnedFd,
 }
 
 impl Tracee<'_> {
-    /// Waits until the thread has stopped for our interruption. A signal that was already on its way is delivered first.
+    /// Waits until the thread stops for `PTRACE_INTERRUPT`. A signal that was already in flight is delivered
+    /// first.
     pub(super) fn await_first_stop(&self, deadline: Instant) -> Result<(), InjectError> {
         loop {
             match self.await_stop(Some(deadline))? {
                 Stop::Trap => return Ok(()),
                 stop @ (Stop::Call | Stop::Signal(_)) => {
                     ptrace::resume(self.pid, Resume::Freely, passed_on(stop))
-                        .map_err(|cause| trace(self.pid, "resume", cause))?
+                        .map_err(|cause| trace(self.pid, "resume the thread", cause))?
                 }
             }
         }
@@ -43,7 +44,7 @@ impl Tracee<'_> {
 
     pub(super) fn await_stop(&self, deadline: Option<Instant>) -> Result<Stop, InjectError> {
         for look in 0_u32.. {
-            if let Some(stop) = ptrace::stop(self.pid).map_err(|cause| trace(self.pid, "wait", cause))? {
+            if let Some(stop) = ptrace::stop(self.pid).map_err(|cause| trace(self.pid, "wait for a ptrace stop", cause))? {
                 return Ok(stop);
             }
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
@@ -58,8 +59,8 @@ impl Tracee<'_> {
         Err(InjectError::Busy { pid: self.pid })
     }
 
-    /// Sleeps for a moment. Fails if the thread or its process has ended. The first thread of a process stays there as a
-    /// dead one while others live, and waiting for it wouldn't fail.
+    /// Sleeps for one poll interval. Fails if the thread or its process has exited: an exited main thread
+    /// stays a zombie while other threads live, and waiting for it would not fail.
     fn pause(&self) -> Result<(), InjectError> {
         if !is_alive(self.pid) {
             return Err(InjectError::Ended { pid: self.pid });
@@ -68,17 +69,18 @@ impl Tracee<'_> {
         match poll(&mut watched, Some(&PAUSE)) {
             Ok(0) | Err(rustix::io::Errno::INTR) => Ok(()),
             Ok(_) => Err(InjectError::Ended { pid: self.pid }),
-            Err(errno) => Err(trace(self.pid, "wait", errno.into())),
+            Err(errno) => Err(trace(self.pid, "wait for a ptrace stop", errno.into())),
         }
     }
 }
 
-/// Whether a thread hasn't ended. Allocates nothing.
+/// Returns whether a thread has not exited. Does not allocate.
 pub(super) fn is_alive(thread: i32) -> bool {
     !matches!(state(thread), None | Some(b'Z' | b'X'))
 }
 
-/// Reads the thread's state (proc_pid_stat(5)). The name before it may contain anything; behind it there are only numbers.
+/// Reads the thread's state (proc_pid_stat(5)). The preceding `comm` field may contain anything, but only
+/// numbers follow the state.
 fn state(thread: i32) -> Option<u8> {
     let (mut path, mut stat) = ([0; 32], [0; 128]);
     write!(path.as_mut_slice(), "/proc/{thread}/stat").ok()?;
@@ -89,7 +91,7 @@ fn state(thread: i32) -> Option<u8> {
     stat.get(name_end + 2).copied()
 }
 
-/// The signal that a thread gets when it goes on after a stop.
+/// Returns the signal to deliver when resuming a thread from `stop`, or 0 for none.
 pub(super) fn passed_on(stop: Stop) -> i32 {
     match stop {
         Stop::Trap | Stop::Call => 0,

@@ -1,4 +1,4 @@
-//! Makes child processes that don't execute another program.
+//! Forks child processes that don't exec.
 
 use std::io;
 use std::mem::size_of;
@@ -7,12 +7,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use nix::sys::signal::{SigSet, SigmaskHow};
 
-/// In which process [`fork_sharing_descriptors`] has returned.
+/// Indicates whether [`fork_sharing_descriptors`] returned in the parent or in the child.
 #[derive(Debug)]
 pub enum Forked {
-    /// In the new process.
     Child,
-    /// In the old process, which gets a pidfd of the child.
+    /// Returned in the parent, with a pidfd for the child.
     Parent(OwnedFd),
 }
 
@@ -30,9 +29,10 @@ struct CloneArgs {
     tls: u64,
 }
 
-/// Forks a child that shares our table of descriptors. What one process opens or closes, the other has opened or closed,
-/// too. When one of them ends, no descriptor is closed. So the child must not touch descriptors that it hasn't opened
-/// itself. It must not return from its function, and ends with [`exit_now`]. The caller must have one thread only.
+/// Forks a child that shares the caller's file descriptor table (`CLONE_FILES`). Opening or closing a
+/// descriptor affects both processes, and no descriptor is closed when one of them exits, so the child must
+/// only touch descriptors that it opened itself. The child must exit with [`exit_now`] instead of returning.
+/// The caller must be single-threaded.
 pub fn fork_sharing_descriptors() -> io::Result<Forked> {
     let mut pidfd: RawFd = -1;
     let args = CloneArgs {
@@ -41,8 +41,9 @@ pub fn fork_sharing_descriptors() -> io::Result<Forked> {
         exit_signal: u64::from(libc::SIGCHLD.unsigned_abs()),
         ..CloneArgs::default()
     };
-    // SAFETY: `args` is a live clone_args of the size we name, `pidfd` a live i32. No stack and no CLONE_VM: the child gets
-    // a copy of this memory, as after fork(2); the caller has one thread, so that no lock in it is held for ever.
+    // SAFETY: `args` is a live clone_args of the size passed, and `pidfd` is a live i32. Without a stack or
+    // CLONE_VM, the child gets a copy of this memory, as with fork(2). The caller is single-threaded, so no
+    // lock in that copy stays held forever.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<CloneArgs>()) };
     match pid {
         0 => Ok(Forked::Child),
@@ -52,14 +53,14 @@ pub fn fork_sharing_descriptors() -> io::Result<Forked> {
     }
 }
 
-/// Makes a child that does `work` and ends. The child has only the given descriptors and the standard ones, so that it
-/// keeps nothing else open. It gets no signals. The caller may have other threads, whose locks are held for ever in the
-/// child: `work` may make system calls, and must not allocate.
+/// Forks a child that runs `work` and exits. The child blocks all signals and closes every descriptor except
+/// `keep` and stdio. `work` may make system calls but must not allocate, because locks held by the caller's
+/// other threads are never released in the child.
 pub(crate) fn fork_with(keep: [RawFd; 3], work: impl FnOnce()) -> io::Result<libc::pid_t> {
-    // Signal handlers belong to the parent. They might write to descriptors that the child doesn't have.
+    // Block signals: the parent's handlers might write to descriptors that the child has closed.
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
-    // SAFETY: the child never returns from here, and `work` does only what may be done in a child of a process with threads
-    // (signal-safety(7)), as its callers promise.
+    // SAFETY: the child never returns from this function, and callers guarantee that `work` is
+    // async-signal-safe (signal-safety(7)).
     let pid = unsafe { libc::fork() };
     let forked = if pid < 0 { Err(io::Error::last_os_error()) } else { Ok(pid) };
     if pid == 0 {
@@ -72,33 +73,34 @@ pub(crate) fn fork_with(keep: [RawFd; 3], work: impl FnOnce()) -> io::Result<lib
     forked
 }
 
-/// Closes all descriptors but the given ones and the standard ones.
+/// Closes all descriptors except `keep` and stdio.
 fn close_others(mut keep: [RawFd; 3]) {
     keep.sort_unstable();
     let mut first = libc::STDERR_FILENO + 1;
     for kept in keep.into_iter().chain([RawFd::MAX]) {
         if first < kept {
-            // SAFETY: close_range(2) takes three integers. Nobody is left who uses what it closes: the child of a fork does
-            // nothing but its work, and that has been given the others.
+            // SAFETY: close_range(2) takes three integers. Nothing uses the closed descriptors afterwards:
+            // the forked child only runs its work function, which uses the kept ones.
             unsafe { libc::syscall(libc::SYS_close_range, first, kept - 1, 0) };
         }
         first = kept.saturating_add(1);
     }
 }
 
-/// Gives a descriptor to the process that shares our table of them. That process must [`adopt`] the number.
+/// Transfers ownership of a descriptor to the process that shares our descriptor table. That process must
+/// [`adopt`] the returned number.
 pub fn leave(fd: OwnedFd) -> RawFd {
     fd.into_raw_fd()
 }
 
-/// Takes over a descriptor that the other process has [left](leave) to us.
+/// Takes ownership of a descriptor that the process sharing our descriptor table released with [`leave`].
 pub fn adopt(number: RawFd) -> OwnedFd {
-    // SAFETY: the number was made by `leave` in a process with the same table, which has given up the descriptor, and each
-    // number is sent to one adopter, once.
+    // SAFETY: the number comes from `leave` in a process that shares this table and has given up ownership.
+    // Each number is sent once, to a single adopter.
     unsafe { OwnedFd::from_raw_fd(number) }
 }
 
-/// Ends this process at once, without any clean-up.
+/// Exits the process immediately, without running destructors or exit handlers.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: _exit never returns and touches no memory of ours.
     unsafe { libc::_exit(code) }

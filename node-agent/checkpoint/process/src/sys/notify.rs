@@ -1,4 +1,4 @@
-//! Answers system calls of another process (seccomp_unotify(2)).
+//! Handles another process's system calls through seccomp user notifications (seccomp_unotify(2)).
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -12,7 +12,7 @@ const SET_FLAGS: libc::c_ulong = 0x4008_2104;
 /// The value of `SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP`.
 const SAME_PROCESSOR: u64 = 1;
 
-/// A system call that waits for an answer.
+/// An intercepted system call that is blocked until it gets a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Call {
     pub(crate) id: u64,
@@ -21,26 +21,27 @@ pub struct Call {
     pub arguments: [u64; 6],
 }
 
-/// The answer to a system call.
+/// The response to an intercepted system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
-    /// The kernel doesn't make the call, and the call returns this value.
+    /// Skip the system call and return this value to the caller.
     Returns(i64),
-    /// The kernel makes the call.
+    /// Let the kernel execute the system call.
     GoesOn,
-    /// The call has already been answered by [`give`].
+    /// The response was already sent by [`give`].
     Given,
 }
 
-/// Lets the two processes take turns on one processor. That is quicker than to wake another processor (Linux 6.6).
+/// Makes the supervisor and the intercepted process wake each other on the same CPU, which is faster than a
+/// cross-CPU wakeup (Linux 6.6).
 pub fn take_turns(listener: BorrowedFd<'_>) {
-    // SAFETY: the request takes an integer. A kernel that doesn't know it refuses, and nothing has changed.
+    // SAFETY: the ioctl takes an integer. Older kernels reject it without side effects.
     let _known = unsafe { libc::ioctl(listener.as_raw_fd(), SET_FLAGS, SAME_PROCESSOR) };
 }
 
-/// Receives the next call.
+/// Receives the next intercepted system call.
 pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Call> {
-    // SAFETY: a structure of integers, for which zero is a value, and the one the kernel wants.
+    // SAFETY: the struct contains only integers, so all zeros is valid. The kernel requires it to be zeroed.
     let mut found: libc::seccomp_notif = unsafe { std::mem::zeroed() };
     // SAFETY: `found` is what this request writes to, and outlives the call.
     let done = unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut found) };
@@ -50,13 +51,14 @@ pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Call> {
     Ok(Call { id: found.id, pid: found.pid.cast_signed(), number: found.data.nr, arguments: found.data.args })
 }
 
-/// Whether the call still waits. Only then is what we know of its process still true.
+/// Returns whether the intercepted call is still pending. If it isn't, anything read about its process may be
+/// stale.
 pub fn is_waiting(listener: BorrowedFd<'_>, call: &Call) -> bool {
     // SAFETY: the request reads one 64-bit number, which outlives the call.
     unsafe { libc::ioctl(listener.as_raw_fd(), IS_VALID, &raw const call.id) == 0 }
 }
 
-/// Answers a call.
+/// Sends the response to an intercepted system call.
 pub fn reply(listener: BorrowedFd<'_>, call: &Call, reply: Reply) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 1")]
     const GO_ON: u32 = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
@@ -71,11 +73,12 @@ pub fn reply(listener: BorrowedFd<'_>, call: &Call, reply: Reply) -> io::Result<
     if done != 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Answers a call with a duplicate of `fd`. The call returns the duplicate's number in that process.
+/// Installs a duplicate of `fd` in the intercepted process and completes the system call with the new
+/// descriptor number.
 pub fn give(listener: BorrowedFd<'_>, call: &Call, fd: BorrowedFd<'_>) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 2")]
     const ANSWER: u32 = libc::SECCOMP_ADDFD_FLAG_SEND as u32;
-    // struct seccomp_notif_addfd: the call, flags, our descriptor, its number there (any), its flags there (none).
+    // struct seccomp_notif_addfd: notification ID, flags, source fd, new fd (any), new fd flags (none).
     let words = [call.id, u64::from(ANSWER) | u64::from(fd.as_raw_fd().cast_unsigned()) << 32, 0];
     // SAFETY: `words` is the structure that this request reads, on a little-endian machine, and outlives the call.
     let done = unsafe { libc::ioctl(listener.as_raw_fd(), ADD_DESCRIPTOR, words.as_ptr()) };

@@ -1,4 +1,5 @@
-//! Scans `/proc/PID/pagemap` by `PAGEMAP_SCAN` (Documentation/admin-guide/mm/pagemap.rst; Linux 6.7).
+//! Scans `/proc/PID/pagemap` with the `PAGEMAP_SCAN` ioctl (Documentation/admin-guide/mm/pagemap.rst; Linux
+//! 6.7).
 
 use std::fs::File;
 use std::hint::black_box;
@@ -15,17 +16,17 @@ const PAGE: usize = 4096;
 /// The request `_IOWR('f', 16, struct pm_scan_arg)`.
 pub const PAGEMAP_SCAN: libc::c_ulong = 0xc060_6610;
 
-/// The categories of pages.
+/// Page categories of `PAGEMAP_SCAN` (`PAGE_IS_*`).
 pub mod category {
-    /// The page has been written since it was protected, or was never protected.
+    /// The page was written since it was write-protected, or was never write-protected.
     pub const WRITTEN: u64 = 1 << 1;
-    /// The page is a file's, or is memory that processes share.
+    /// The page is file-backed or shared memory.
     pub const FILE: u64 = 1 << 2;
     /// The page is in memory.
     pub const PRESENT: u64 = 1 << 3;
     /// The page is in swap.
     pub const SWAPPED: u64 = 1 << 4;
-    /// The page is the kernel's page of zeros.
+    /// The page is the kernel's shared zero page.
     pub const ZERO: u64 = 1 << 5;
     /// The page is a guard page, which must not be touched (`MADV_GUARD_INSTALL`; Linux 6.15). It has no content, and the
     /// kernel also counts it as swapped.
@@ -35,13 +36,14 @@ pub mod category {
 /// The bit of an entry of `/proc/PID/pagemap` that marks a guard page ([`category::GUARD`]). Earlier kernels never set it.
 pub const GUARD_ENTRY: u64 = 1 << 58;
 
-/// The category of guard pages, if this kernel knows it, and else no category. A scan for an unknown category fails.
+/// Returns [`category::GUARD`] if the kernel supports it, and 0 otherwise. Scanning for an unsupported
+/// category fails.
 pub fn known_guard() -> u64 {
     static GUARD: OnceLock<u64> = OnceLock::new();
     *GUARD.get_or_init(|| if is_known(category::GUARD) { category::GUARD } else { 0 })
 }
 
-/// Whether this kernel can scan for these categories.
+/// Returns whether the kernel can scan for these page categories.
 pub fn is_known(categories: u64) -> bool {
     let scan = Scan { return_mask: categories, ..Scan::default() };
     let span = Span { start: PAGE_BYTES, end: 2 * PAGE_BYTES };
@@ -50,15 +52,15 @@ pub fn is_known(categories: u64) -> bool {
         .is_ok()
 }
 
-/// What a scan does besides looking.
+/// Flags of `PAGEMAP_SCAN` (`PM_SCAN_*`).
 pub mod flag {
-    /// The scan protects the pages that it finds against writes.
+    /// Write-protect the matching pages.
     pub const PROTECT: u64 = 1 << 0;
-    /// The scan fails with `EPERM` if a mapping isn't registered for that.
+    /// Fail with `EPERM` if a mapping isn't registered for asynchronous write protection.
     pub const ALL_REGISTERED: u64 = 1 << 1;
 }
 
-/// Neighbouring pages of the same categories.
+/// A run of contiguous pages with the same categories (`struct page_region`).
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Region {
@@ -67,7 +69,7 @@ pub struct Region {
     pub categories: u64,
 }
 
-/// The argument of the request: `struct pm_scan_arg`.
+/// The argument of the `PAGEMAP_SCAN` ioctl (`struct pm_scan_arg`).
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scan {
@@ -86,14 +88,14 @@ pub struct Scan {
 }
 
 impl Region {
-    /// Encodes the region as it lies in memory.
+    /// Encodes the region in its C memory layout.
     pub fn encode(self) -> [u8; 24] {
         words([self.start, self.end, self.categories])
     }
 }
 
 impl Scan {
-    /// Decodes an argument that was read from another process's memory.
+    /// Decodes a `struct pm_scan_arg` that was read from another process's memory.
     pub fn decode(bytes: &[u8; 96]) -> Self {
         let (words, _) = bytes.as_chunks::<8>();
         let word = |at: usize| u64::from_ne_bytes(words[at]);
@@ -113,7 +115,7 @@ impl Scan {
         }
     }
 
-    /// Encodes the argument as it lies in memory.
+    /// Encodes the scan argument in its C memory layout.
     pub fn encode(self) -> [u8; 96] {
         words([
             self.size,
@@ -150,18 +152,19 @@ impl Scan {
     }
 }
 
-/// Calls `look` with the address of a page of this process that has been read and never written.
+/// Calls `look` with the address of a page in this process that was read but never written, and so maps the
+/// zero page.
 pub fn with_page_of_zeros<T>(look: impl FnOnce(u64) -> T) -> io::Result<T> {
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-    // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
+    // SAFETY: without MAP_FIXED, the kernel picks an unused address.
     let page = unsafe { libc::mmap(ptr::null_mut(), PAGE, libc::PROT_READ, kind, -1, 0) };
     if page == libc::MAP_FAILED {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: mapped above, readable.
+    // SAFETY: the page was mapped readable above.
     black_box(unsafe { page.cast::<u8>().read_volatile() });
     let result = look(page.expose_provenance() as u64);
-    // SAFETY: mapped above; nobody else has its address any more.
+    // SAFETY: the page was mapped above, and nothing refers to it any more.
     let _always_succeeds = unsafe { libc::munmap(page, PAGE) };
     Ok(result)
 }

@@ -1,13 +1,13 @@
-//! Compares processes (kcmp(2)), and marks their shared memory.
+//! Compares address spaces (kcmp(2)) and controls System V shared memory segments (shmctl(2)).
 
 use std::cmp::Ordering;
 use std::io;
 
-/// Compares the address spaces of two processes. They are equal if both processes share one. Else the order has no meaning,
-/// but is always the same.
+/// Compares the address spaces of two processes. Returns `Equal` if they share one; otherwise the order is
+/// arbitrary but stable.
 pub fn compare_memory(one: i32, other: i32) -> io::Result<Ordering> {
     const KCMP_VM: libc::c_int = 1;
-    // SAFETY: the call takes five numbers and touches no memory of ours.
+    // SAFETY: the call takes five integers and accesses no memory in this process.
     let order = unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_VM, 0, 0) };
     match order {
         0 => Ok(Ordering::Equal),
@@ -17,9 +17,9 @@ pub fn compare_memory(one: i32, other: i32) -> io::Result<Ordering> {
     }
 }
 
-/// Gives a System V segment a command that takes no argument (shmctl(2)).
+/// Runs a shmctl(2) command that takes no argument on a System V shared memory segment.
 pub fn control_segment(id: i32, command: i32) -> io::Result<()> {
-    // SAFETY: without a buffer the call touches no memory of ours.
+    // SAFETY: with a null buffer, the call accesses no memory in this process.
     nix::errno::Errno::result(unsafe { libc::shmctl(id, command, std::ptr::null_mut()) })?;
     Ok(())
 }

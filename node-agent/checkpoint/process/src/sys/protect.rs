@@ -1,5 +1,5 @@
-//! Protects memory against writes by a userfaultfd, asynchronously: the kernel notes the first write to a page, and nobody
-//! waits (Documentation/admin-guide/mm/userfaultfd.rst; Linux 6.7).
+//! Asynchronous write protection with userfaultfd: the kernel records the first write to each page without
+//! blocking the writer (Documentation/admin-guide/mm/userfaultfd.rst; Linux 6.7).
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -14,19 +14,19 @@ const VERSION: u64 = 0xaa;
 const FEATURE_ASYNC: u64 = 1 << 15;
 const MODE_WRITE_PROTECT: u64 = 1 << 1;
 
-/// The flags for making a userfaultfd. It is closed on exec, doesn't block, and isn't for faults of the kernel, which would
-/// need a privilege.
+/// Flags for userfaultfd(2): close-on-exec, nonblocking and `UFFD_USER_MODE_ONLY`. Handling kernel-mode
+/// faults would require privileges.
 pub const MAKE_FLAGS: i32 = libc::O_CLOEXEC | libc::O_NONBLOCK | 1;
 
-/// Makes a userfaultfd of this process.
+/// Creates a userfaultfd for the calling process.
 pub fn own() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes a number and touches no memory of ours.
+    // SAFETY: the call takes an integer and accesses no memory in this process.
     let made = unsafe { libc::syscall(libc::SYS_userfaultfd, MAKE_FLAGS) };
     let number = i32::try_from(made).map_err(io::Error::other)?;
     if number < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: just made, and nobody else's.
+    // SAFETY: the kernel just created this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
@@ -35,12 +35,12 @@ pub fn begin(uffd: BorrowedFd<'_>) -> io::Result<()> {
     request(uffd, API, [VERSION, FEATURE_ASYNC, 0])
 }
 
-/// Registers a mapping.
+/// Registers an address range for write protection.
 pub fn register(uffd: BorrowedFd<'_>, span: Span) -> io::Result<()> {
     request(uffd, REGISTER, [span.start, span.bytes(), MODE_WRITE_PROTECT, 0])
 }
 
-/// Protects pages of a registered mapping.
+/// Write-protects the pages of a registered address range.
 pub fn protect(uffd: BorrowedFd<'_>, span: Span) -> io::Result<()> {
     request(uffd, WRITE_PROTECT, [span.start, span.bytes(), 1])
 }
@@ -50,7 +50,8 @@ fn request<const WORDS: usize>(
     what: libc::c_ulong,
     mut argument: [u64; WORDS],
 ) -> io::Result<()> {
-    // SAFETY: each of the requests above takes a structure of as many 64-bit numbers as it is given; it outlives the call.
+    // SAFETY: each ioctl above takes a struct of as many 64-bit words as its caller passes, and `argument`
+    // outlives the call.
     let done = unsafe { libc::ioctl(uffd.as_raw_fd(), what, argument.as_mut_ptr()) };
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -1,40 +1,42 @@
-//! Requests of ptrace(2) for one thread, on x86-64. All of them must come from the thread that has seized the tracee.
+//! Per-thread ptrace(2) requests for x86-64. All requests must come from the thread that seized the tracee.
 
 use std::io;
 use std::ptr;
 
-/// The general registers of a tracee.
+/// The general-purpose registers of a tracee.
 pub type Registers = libc::user_regs_struct;
 
-/// The blocked signals of a tracee, as the kernel keeps them.
+/// The set of signals that a tracee blocks, in the kernel's format.
 pub type SignalMask = u64;
 
-/// How a tracee goes on.
+/// How to resume a stopped tracee.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resume {
-    /// The tracee runs until it stops for a reason of its own.
+    /// Run until the next signal or ptrace event (`PTRACE_CONT`).
     Freely,
-    /// The tracee runs at most until it enters or leaves a system call.
+    /// Also stop at the next system call entry or exit (`PTRACE_SYSCALL`).
     ToCall,
 }
 
-/// Why a tracee has stopped.
+/// The reason why a tracee stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
-    /// The tracee was interrupted, is new, has forked, or its whole process is stopped. It hasn't looked for signals yet.
+    /// The tracee was interrupted, was just created, forked or entered a group stop. It hasn't checked for
+    /// pending signals yet.
     Trap,
-    /// The tracee enters or leaves a system call.
+    /// The tracee is entering or leaving a system call.
     Call,
     /// This signal is about to be delivered to the tracee.
     Signal(i32),
 }
 
-/// Begins to trace a thread without stopping it.
+/// Attaches to a thread without stopping it.
 pub fn seize(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, tid, 0, libc::PTRACE_O_TRACESYSGOOD as usize)
 }
 
-/// Begins to trace a thread without stopping it. The kernel kills the tracee if the tracer ends without having detached.
+/// Attaches to a thread without stopping it. The kernel kills the tracee if the tracer exits without
+/// detaching.
 pub fn seize_or_kill(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, tid, 0, (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL) as usize)
 }
@@ -45,7 +47,7 @@ pub(crate) fn suspend_filters(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize)
 }
 
-/// Has the kernel trace all processes that the tracee forks from now on, and their children.
+/// Automatically traces all processes that the tracee forks from now on, and their descendants.
 pub fn follow_forks(tid: i32) -> io::Result<()> {
     let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_TRACEFORK;
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize)
@@ -56,7 +58,7 @@ pub fn interrupt(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_INTERRUPT, tid, 0, 0)
 }
 
-/// Lets the tracee go on, and delivers `signal` to it unless that is 0.
+/// Resumes the tracee and delivers `signal` to it, unless `signal` is 0.
 pub fn resume(tid: i32, how: Resume, signal: i32) -> io::Result<()> {
     let what = match how {
         Resume::Freely => libc::PTRACE_CONT,
@@ -65,23 +67,25 @@ pub fn resume(tid: i32, how: Resume, signal: i32) -> io::Result<()> {
     request(what, tid, 0, usize::try_from(signal).map_err(io::Error::other)?)
 }
 
-/// Stops tracing the thread, and lets it run.
+/// Detaches from the thread and resumes it.
 pub fn detach(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_DETACH, tid, 0, 0)
 }
 
-/// The tracee's registers.
+/// Reads the tracee's registers.
 pub fn registers(tid: i32) -> io::Result<Registers> {
-    // SAFETY: a structure of integers, for which zero is a value.
+    // SAFETY: the struct contains only integers, so all zeros is valid.
     let mut registers: Registers = unsafe { std::mem::zeroed() };
     request(libc::PTRACE_GETREGS, tid, 0, ptr::from_mut(&mut registers).expose_provenance())?;
     Ok(registers)
 }
 
-/// Whether the tracee has entered its system call as a 64-bit call. After `int 0x80` the same number means another call.
+/// Returns whether the tracee entered its system call through the 64-bit ABI. System call numbers differ
+/// under `int 0x80`.
 pub(crate) fn is_in_native_call(tid: i32) -> io::Result<bool> {
     const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
-    // The architecture is the second word of `struct ptrace_syscall_info`. The kernel writes no more than it is asked for.
+    // The architecture is the second word of `struct ptrace_syscall_info`. The kernel writes no more than the
+    // given size.
     let mut words = [0_u32; 2];
     request(
         libc::PTRACE_GET_SYSCALL_INFO,
@@ -97,8 +101,8 @@ pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     request(libc::PTRACE_SETREGS, tid, 0, ptr::from_ref(registers).expose_provenance())
 }
 
-/// The signals that the tracee blocks. If it waits in a call that has its own set, these are the signals that it will block
-/// again afterwards.
+/// Returns the tracee's signal mask. If the tracee is blocked in a system call with a temporary mask, returns
+/// the mask that will be restored afterwards.
 pub fn signal_mask(tid: i32) -> io::Result<SignalMask> {
     let mut mask: SignalMask = 0;
     request(
@@ -110,24 +114,26 @@ pub fn signal_mask(tid: i32) -> io::Result<SignalMask> {
     Ok(mask)
 }
 
-/// Sets the signals that the tracee blocks.
+/// Sets the tracee's signal mask.
 pub fn set_signal_mask(tid: i32, mask: SignalMask) -> io::Result<()> {
     request(libc::PTRACE_SETSIGMASK, tid, size_of::<SignalMask>(), ptr::from_ref(&mask).expose_provenance())
 }
 
-/// The address at which the tracee has registered its rseq structure, if it has (rseq(2)).
+/// Returns the address of the tracee's rseq area, if it has registered one (rseq(2)).
 pub(crate) fn rseq(tid: i32) -> io::Result<Option<u64>> {
-    // SAFETY: a structure of integers, for which zero is a value.
+    // SAFETY: the struct contains only integers, so all zeros is valid.
     let mut found: libc::ptrace_rseq_configuration = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::ptrace_rseq_configuration>();
     request(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid, size, ptr::from_mut(&mut found).expose_provenance())?;
     Ok((found.rseq_abi_pointer != 0).then_some(found.rseq_abi_pointer))
 }
 
-/// Why the tracee has stopped, if it has. This never reaps a process, not even a child of ours.
+/// Returns the stop reason if the tracee has stopped, without blocking. Never reaps a process, not even our
+/// own child.
 pub(crate) fn stop(tid: i32) -> io::Result<Option<Stop>> {
     let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
-    // SAFETY: a structure of integers, for which zero is a value; it says "nothing" until the kernel fills it in.
+    // SAFETY: the struct contains only integers, so all zeros is valid. It means "no event" until the kernel
+    // fills it in.
     let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
     // SAFETY: `found` outlives the call and is what waitid(2) writes to.
     let done = unsafe {
@@ -136,15 +142,16 @@ pub(crate) fn stop(tid: i32) -> io::Result<Option<Stop>> {
     if done != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: filled in by waitid (or still zero), so that the fields are those of a child's change of state.
+    // SAFETY: `found` was filled in by waitid or is still zero, so the union holds the fields of a child
+    // state change.
     let (pid, status) = unsafe { (found.si_pid(), found.si_status()) };
     Ok((pid != 0).then(|| meaning(status)))
 }
 
-/// Waits until the tracee stops. An error if it ends instead; it isn't reaped then.
+/// Waits for the tracee to stop. Fails if the tracee exits instead, and leaves it unreaped.
 pub fn await_stop(tid: i32) -> io::Result<Stop> {
     let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
-    // SAFETY: a structure of integers, for which zero is a value.
+    // SAFETY: the struct contains only integers, so all zeros is valid.
     let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
     let flags = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT | libc::__WALL;
     // SAFETY: `found` outlives the call and is what waitid(2) writes to.
@@ -154,7 +161,8 @@ pub fn await_stop(tid: i32) -> io::Result<Stop> {
     stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
 }
 
-/// Waits until any tracee of this thread stops. A tracee that ends is passed on to its parent. An error if none is left.
+/// Waits for any tracee of this thread to stop. Tracees that exit are released to their parents. Fails if no
+/// tracee is left.
 pub fn await_any() -> io::Result<(i32, Stop)> {
     loop {
         let mut status = 0;
@@ -176,8 +184,9 @@ fn meaning(status: i32) -> Stop {
 }
 
 fn request(what: libc::c_uint, tid: i32, address: usize, data: usize) -> io::Result<()> {
-    // SAFETY: the requests above either take no pointer, or one to a living value of the size that the kernel reads or
-    // writes for that request. What a tracee does with its new state is the caller's affair and not this process's.
+    // SAFETY: each request above takes either no pointer or a pointer to a live value of the size that the
+    // kernel reads or writes. Changing a tracee's state is the caller's responsibility and doesn't affect
+    // this process.
     let done = unsafe { libc::ptrace(what, tid, address, data) };
     if done == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

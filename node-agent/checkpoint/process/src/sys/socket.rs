@@ -1,20 +1,21 @@
-//! Options of sockets by their level and number, as bytes, and the files of Unix sockets.
+//! Gets and sets socket options as raw bytes, and opens the files that Unix sockets are bound to.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
-/// Reads an option. For some options the kernel first reads a question from `value`.
+/// Reads a socket option into `value`. For some options, the kernel also reads input from `value`.
 pub fn get(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &mut [u8]) -> io::Result<()> {
     let mut length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
-    // SAFETY: `value` and `length` outlive the call, and the kernel writes no more than `length` bytes. The exception is
-    // `MCAST_MSFILTER`, for which it writes as many sources as `value` asks for: `multicast.rs` leaves room for them.
+    // SAFETY: `value` and `length` outlive the call, and the kernel writes at most `length` bytes. The
+    // exception is `MCAST_MSFILTER`, for which it writes as many sources as `value` requests; `multicast.rs`
+    // reserves space for them.
     let done = unsafe {
         libc::getsockopt(socket.as_raw_fd(), level, option, value.as_mut_ptr().cast(), &raw mut length)
     };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Sets an option.
+/// Sets a socket option.
 pub fn set(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &[u8]) -> io::Result<()> {
     let length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
     // SAFETY: `value` outlives the call, and `length` is its size.
@@ -25,12 +26,12 @@ pub fn set(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &[u8]) ->
 /// Opens the file that a **Unix** socket is bound to, with `O_PATH`.
 pub fn file(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     const SIOCUNIXFILE: libc::c_ulong = 0x89e0;
-    // Other files may take this request for another one.
+    // Other file types may interpret this ioctl number differently.
     if rustix::net::sockopt::socket_domain(socket)? != rustix::net::AddressFamily::UNIX {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     // SAFETY: the request has no argument.
     let fd = nix::errno::Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), SIOCUNIXFILE, 0) })?;
-    // SAFETY: just made, and nobody else's.
+    // SAFETY: the kernel just created this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

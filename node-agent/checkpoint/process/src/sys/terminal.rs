@@ -1,9 +1,10 @@
-//! Asks a terminal which one it is (ioctl_tty(2)).
+//! Identifies the terminal device behind a file descriptor (ioctl_tty(2)).
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// The device number of a terminal's slave, also if the descriptor is of the master or of `/dev/tty`.
+/// Returns the device number of a terminal's slave side, even if the descriptor refers to the master or to
+/// `/dev/tty`.
 pub fn slave_device(terminal: BorrowedFd<'_>) -> io::Result<u64> {
     let mut device: libc::c_uint = 0;
     // SAFETY: `device` outlives the call, and the kernel writes one unsigned int.

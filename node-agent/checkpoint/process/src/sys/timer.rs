@@ -5,27 +5,27 @@ use std::{io, ptr};
 
 use nix::errno::Errno;
 
-/// Seconds and nanoseconds.
+/// A `struct timespec`: seconds and nanoseconds.
 pub(crate) type Time = [i64; 2];
 pub const NEVER: Time = [0, 0];
 
-/// A timer's interval, and the time until it expires.
+/// Returns a timerfd's interval and the time until its next expiration.
 pub fn get(timer: BorrowedFd<'_>) -> io::Result<[Time; 2]> {
     let mut times = [NEVER; 2];
-    // SAFETY: `struct itimerspec` is these four numbers, and they outlive the call.
+    // SAFETY: `times` has the layout of `struct itimerspec` and outlives the call.
     Errno::result(unsafe { libc::timerfd_gettime(timer.as_raw_fd(), (&raw mut times).cast()) })?;
     Ok(times)
 }
 
 pub fn set(timer: BorrowedFd<'_>, flags: i32, times: [Time; 2]) -> io::Result<()> {
-    // SAFETY: `struct itimerspec` is these four numbers, and they outlive the call.
+    // SAFETY: `times` has the layout of `struct itimerspec` and outlives the call.
     Errno::result(unsafe {
         libc::timerfd_settime(timer.as_raw_fd(), flags, (&raw const times).cast(), ptr::null_mut())
     })?;
     Ok(())
 }
 
-/// Sets what the next read returns.
+/// Sets the expiration count that the next read of the timerfd returns.
 pub fn set_ticks(timer: BorrowedFd<'_>, ticks: u64) -> io::Result<()> {
     const TFD_IOC_SET_TICKS: libc::c_ulong = 0x4008_5400;
     // SAFETY: the kernel reads eight bytes, which outlive the call.

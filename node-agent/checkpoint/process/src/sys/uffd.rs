@@ -1,11 +1,12 @@
-//! A userfaultfd(2), as used by the process that fills the memory (ioctl_userfaultfd(2)).
+//! The userfaultfd(2) operations used to fill in another process's missing pages (ioctl_userfaultfd(2)).
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use crate::ranges::{PAGE_BYTES, Span};
 
-/// The request `USERFAULTFD_IOC_NEW`. On a descriptor of `/dev/userfaultfd` it makes a userfaultfd for the caller's memory.
+/// The `USERFAULTFD_IOC_NEW` ioctl on `/dev/userfaultfd`, which creates a userfaultfd for the caller's
+/// address space.
 pub const NEW: u64 = 0xaa00;
 
 const HANDSHAKE: libc::c_ulong = 0xc018_aa3f;
@@ -15,7 +16,7 @@ const COPY: libc::c_ulong = 0xc028_aa03;
 const ZERO: libc::c_ulong = 0xc020_aa04;
 const WRITE_PROTECT: libc::c_ulong = 0xc018_aa06;
 
-/// The version of the interface.
+/// The userfaultfd API version (`UFFD_API`).
 const API: u64 = 0xaa;
 
 /// The features `UFFD_FEATURE_EVENT_{FORK,REMAP,REMOVE,UNMAP}`.
@@ -27,34 +28,33 @@ const MISSING: u64 = 1;
 /// The size of `struct uffd_msg`.
 const MESSAGE_BYTES: usize = 32;
 
-/// How many messages are read at once.
+/// Maximum number of events per read.
 const MESSAGES: usize = 16;
 
 /// The userfaultfd of one address space.
 #[derive(Debug)]
 pub struct Uffd(OwnedFd);
 
-/// A message of the kernel about an address space. The thread that has caused it waits until the message has been read.
+/// A userfaultfd event. The thread that caused the event blocks until the event is read.
 #[derive(Debug)]
 pub enum Message {
-    /// A thread has touched a missing page, and waits for it.
+    /// A thread accessed a missing page and is waiting for it.
     Fault { address: u64 },
-    /// The process has forked. This is the userfaultfd of the child's memory.
+    /// The process forked. Holds the userfaultfd for the child's address space.
     Forked(Uffd),
-    /// Memory has moved to other addresses.
+    /// A memory range was moved by mremap(2).
     Moved { from: u64, to: u64, bytes: u64 },
-    /// The contents of these pages are gone. The pages are still mapped.
+    /// The contents of these pages were discarded, but the pages are still mapped.
     Removed(Span),
-    /// These addresses aren't mapped any more.
+    /// This address range was unmapped.
     Unmapped(Span),
 }
 
-/// How far a request got, and why it got no further.
+/// A failed attempt to fill pages, with the progress made before the error.
 #[derive(Debug)]
 pub struct Stopped {
-    /// How many bytes have been filled, from the start on.
+    /// Number of bytes filled from the start of the range.
     pub done: u64,
-    /// The cause.
     pub cause: rustix::io::Errno,
 }
 
@@ -65,20 +65,20 @@ impl AsFd for Uffd {
 }
 
 impl Uffd {
-    /// Takes over a descriptor that was made by [`NEW`], and asks for all messages. Reading from the descriptor must not
-    /// block.
+    /// Takes ownership of a descriptor created with [`NEW`] and enables fork, remap, remove and unmap events.
+    /// The descriptor must be nonblocking.
     pub fn begin(fd: OwnedFd) -> io::Result<Self> {
         let uffd = Self(fd);
         uffd.request(HANDSHAKE, &mut [API, EVENTS, 0])?;
         Ok(uffd)
     }
 
-    /// Asks for the faults of missing pages in `span`.
+    /// Registers `span` for missing-page faults.
     pub fn register(&self, span: Span) -> io::Result<()> {
         Ok(self.request(REGISTER, &mut [span.start, span.bytes(), MISSING, 0])?)
     }
 
-    /// Fills missing pages from `address` on, and wakes the threads that wait for them.
+    /// Fills missing pages starting at `address` and wakes the threads waiting for them.
     pub fn copy(&self, address: u64, pages: &[u8]) -> Result<(), Stopped> {
         let source = pages.as_ptr().expose_provenance() as u64;
         let mut argument = [address, source, pages.len() as u64, 0, 0];
@@ -93,20 +93,20 @@ impl Uffd {
         done.map_err(|cause| Stopped { done: reached(argument[3]), cause })
     }
 
-    /// Wakes the threads that wait for a page of `span`, so that they look again.
+    /// Wakes the threads waiting for a page in `span`, so that they retry the access.
     pub fn wake(&self, span: Span) -> io::Result<()> {
         Ok(self.request(WAKE, &mut [span.start, span.bytes()])?)
     }
 
-    /// Whether no process has this memory any more. To find out, this asks the kernel to end a write protection that
-    /// doesn't exist. That changes nothing.
+    /// Returns whether no process uses the address space any more. Probes by removing a nonexistent write
+    /// protection, which has no side effects.
     pub fn has_ended(&self) -> bool {
         const ANYWHERE: u64 = 1 << 20;
         self.request(WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
     }
 
-    /// The messages that have arrived. If there is no descriptor for the memory of a new process, that is an error, and the
-    /// message can be read later.
+    /// Reads the pending events. Fails if no descriptor can be allocated for a forked child's userfaultfd;
+    /// that event can then be read again later.
     pub fn read(&self) -> io::Result<Vec<Message>> {
         let mut buffer = [0_u8; MESSAGES * MESSAGE_BYTES];
         match rustix::io::read(&self.0, &mut buffer) {
@@ -124,8 +124,9 @@ impl Uffd {
         request: libc::c_ulong,
         argument: &mut [u64; WORDS],
     ) -> Result<(), rustix::io::Errno> {
-        // SAFETY: each request above takes a structure of as many 64-bit numbers as its callers pass, which outlives the
-        // call. COPY also reads pages of ours, which its caller has borrowed. What changes is the memory of another process.
+        // SAFETY: each ioctl above takes a struct of as many 64-bit words as its caller passes, and
+        // `argument` outlives the call. COPY also reads our pages, which its caller has borrowed. Only
+        // another process's memory is modified.
         let done = unsafe { libc::ioctl(self.0.as_raw_fd(), request, argument.as_mut_ptr()) };
         if done == 0 { Ok(()) } else { Err(last_errno()) }
     }
@@ -136,7 +137,7 @@ fn last_errno() -> rustix::io::Errno {
     code.map_or(rustix::io::Errno::IO, rustix::io::Errno::from_raw_os_error)
 }
 
-/// The number of bytes in the kernel's answer. The answer may also be a negative error.
+/// Converts the kernel's result field to a byte count. A negative result is an errno and counts as 0.
 fn reached(answer: u64) -> u64 {
     u64::try_from(answer.cast_signed()).unwrap_or(0)
 }
@@ -149,12 +150,13 @@ fn parse(message: &[u8; MESSAGE_BYTES]) -> io::Result<Message> {
         0x12 => Ok(Message::Fault { address: word(2) / PAGE_BYTES * PAGE_BYTES }),
         0x13 => {
             let [a, b, c, d, ..] = words[1];
-            // SAFETY: the kernel has just installed this descriptor for the reader of the message, and nobody else has it.
+            // SAFETY: the kernel just installed this descriptor for the reader of the event, so nothing else
+            // owns it.
             Ok(Message::Forked(Uffd(unsafe { OwnedFd::from_raw_fd(i32::from_ne_bytes([a, b, c, d])) })))
         }
         0x14 => Ok(Message::Moved { from: word(1), to: word(2), bytes: word(3) }),
         0x15 => Ok(Message::Removed(span)),
         0x16 => Ok(Message::Unmapped(span)),
-        other => Err(io::Error::other(format!("message {other:#x} of a userfaultfd was not asked for"))),
+        other => Err(io::Error::other(format!("unexpected userfaultfd event {other:#x}"))),
     }
 }

@@ -1,32 +1,32 @@
-//! Reads the kernel's description of its own types (Documentation/bpf/btf.rst): the offsets of structure members, and the
-//! ids of functions.
+//! Parses the kernel's BTF type information (Documentation/bpf/btf.rst) to find struct member offsets and
+//! function IDs.
 
-/// The file in which the kernel describes its own types.
+/// Path of the running kernel's BTF data.
 pub const FILE: &str = "/sys/kernel/btf/vmlinux";
 
-/// The kinds of types that are used here.
+/// The BTF type kinds used by this module.
 mod kind {
     pub(super) const STRUCT: u32 = 4;
     pub(super) const UNION: u32 = 5;
     pub(super) const FUNCTION: u32 = 12;
 }
 
-/// The size in bytes of a type without what follows it, and of a member.
+/// Sizes of `struct btf_type` (without trailing data) and of `struct btf_member`.
 const TYPE_BYTES: usize = 12;
 const MEMBER_BYTES: usize = 12;
 
-/// All types of the kernel.
+/// An index of the kernel's BTF types.
 pub struct Types<'a> {
     types: &'a [u8],
     strings: &'a [u8],
-    /// The offset of each type, by its id.
+    /// Byte offset of each type, indexed by type ID.
     at: Vec<usize>,
 }
 
 impl<'a> Types<'a> {
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        // The header has magic, version, flags and its own length. Then come offset and length of the types and of the
-        // strings.
+        // The header holds magic, version, flags and its own length, then the offset and length of the type
+        // and string sections.
         let header = word(bytes, 4)?;
         let section = |at: usize| {
             let start = header.checked_add(word(bytes, at)?)?;
@@ -43,12 +43,12 @@ impl<'a> Types<'a> {
         Some(Self { types, strings, at })
     }
 
-    /// The id of a function.
+    /// Returns the BTF ID of a kernel function.
     pub fn function(&self, name: &str) -> Option<u32> {
         u32::try_from(self.find(name, kind::FUNCTION)?).ok()
     }
 
-    /// The offset of a structure's member in bytes, as an instruction needs it.
+    /// Returns the byte offset of a struct member, in the form that a BPF instruction takes.
     pub fn offset(&self, structure: &str, member: &str) -> Option<i16> {
         let bits = self.member(self.find(structure, kind::STRUCT)?, member)?;
         i16::try_from(bits / 8).ok()
@@ -62,7 +62,7 @@ impl<'a> Types<'a> {
         })
     }
 
-    /// The offset in bits. Members of nameless structures and unions inside are found, too.
+    /// Returns the bit offset of a struct member, searching nested anonymous structs and unions too.
     fn member(&self, structure: usize, name: &str) -> Option<usize> {
         let at = *self.at.get(structure)?;
         if !matches!(self.kind(at)?, kind::STRUCT | kind::UNION) {
@@ -71,7 +71,7 @@ impl<'a> Types<'a> {
         let members = word(self.types, at + 4)? & 0xffff;
         (0..members).map(|member| at + TYPE_BYTES + member * MEMBER_BYTES).find_map(|member| {
             let (text, of) = (word(self.types, member)?, word(self.types, member + 4)?);
-            // If the structure has bit fields, the upper byte is the width of one.
+            // If the struct has bit fields, the top byte holds the field's width.
             let begins = word(self.types, member + 8)? & 0x00ff_ffff;
             let within = if self.is_named(text, name) {
                 Some(0)
@@ -94,12 +94,12 @@ impl<'a> Types<'a> {
     }
 }
 
-/// The kind of a type, from its second word.
+/// Extracts a BTF type's kind from its `info` word.
 fn kind_of(info: usize) -> u32 {
     u32::try_from(info >> 24 & 0x1f).unwrap_or_default()
 }
 
-/// How many bytes follow a type, from its second word.
+/// Returns the size of the data that follows a BTF type, given its `info` word.
 fn following_bytes(info: usize) -> Option<usize> {
     let count = info & 0xffff;
     match kind_of(info) {
@@ -111,8 +111,7 @@ fn following_bytes(info: usize) -> Option<usize> {
         3 => Some(12),
         // Two words follow for each value of an enumeration and for each parameter of a function.
         6 | 13 => Some(count * 8),
-        // Three words follow for each member of a structure or union, variable of a section, and value of a wide
-        // enumeration.
+        // Three words follow for each struct or union member, section variable and 64-bit enum value.
         4 | 5 | 15 | 19 => Some(count * 12),
         _ => None,
     }

@@ -1,12 +1,13 @@
-//! The names that `/proc/PID/smaps` has for the flags of a mapping (proc_pid_smaps(5)).
+//! The `VmFlags` names that `/proc/PID/smaps` uses for the flags of a mapping (proc_pid_smaps(5)).
 
-/// The names by bit. Bits without a name here, and all higher ones, have changed their meaning between kernels.
+/// Flag names, indexed by bit. Unnamed bits and all bits above 31 have changed meaning between kernel
+/// versions.
 pub const NAMES: [&str; 32] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "gd", "um", "pf", "", "uw", "lo", "io", "sr", "rr", "dc",
     "de", "lf", "ac", "nr", "ht", "sf", "ar", "wf", "dd", "sd", "mm", "hg", "nh", "mg",
 ];
 
-/// The content of the line `VmFlags`. Nothing if a flag is set whose name isn't known.
+/// Formats flags as the value of a `VmFlags` line. Returns `None` if an unknown flag is set.
 pub(super) fn names(flags: u64) -> Option<String> {
     let mut names = String::with_capacity(3 * flags.count_ones() as usize);
     for bit in (0..64_usize).filter(|bit| flags >> bit & 1 == 1) {

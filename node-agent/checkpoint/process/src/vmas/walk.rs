@@ -7,21 +7,22 @@ use std::os::fd::{AsFd, OwnedFd};
 use super::btf::{self, Types};
 use dray_linux::bpf::{self, SEQ_WRITE, Threads, step};
 
-/// The name of the iterator, and of the structure that it walks.
+/// BTF names of the iterator and of the struct that it iterates over.
 const ITERATOR: &str = "bpf_iter_task_vma";
 const MAPPING: &str = "vm_area_struct";
 
-/// The size of what the program writes for each mapping: five numbers.
+/// Size of the record that the BPF program writes per mapping: five 64-bit words.
 const RECORD: usize = 40;
 
-/// How many bytes are read at a time. The kernel fills the last read with repetitions, which takes time.
+/// Read buffer size. Kept small because the kernel fills the last read with repeated records, which takes
+/// time.
 const READ: usize = 100 * RECORD;
 
-/// A loaded program.
+/// A loaded BPF iterator program that lists a process's mappings.
 #[derive(Debug)]
 pub(super) struct Walker(OwnedFd);
 
-/// One mapping.
+/// One memory mapping, as read from the kernel's `vm_area_struct`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mapping {
     pub start: u64,
@@ -33,7 +34,7 @@ pub struct Mapping {
 }
 
 impl Mapping {
-    /// The addresses, as a line of `maps` begins with them.
+    /// Formats the address range as it appears at the start of a `maps` line.
     pub(super) fn addresses(&self) -> String {
         format!("{:08x}-{:08x} ", self.start, self.end)
     }
@@ -42,7 +43,7 @@ impl Mapping {
 impl Walker {
     pub(super) fn load() -> io::Result<Self> {
         let bytes = fs::read(btf::FILE)?;
-        let unknown = || io::Error::other("the kernel's types are not as expected");
+        let unknown = || io::Error::other("unsupported kernel BTF: the data is malformed or lacks a required type");
         let types = Types::parse(&bytes).ok_or_else(unknown)?;
         let offset = |member: &str| types.offset(MAPPING, member).ok_or_else(unknown);
         let members = [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
@@ -52,7 +53,7 @@ impl Walker {
         Ok(Self(bpf::load(&program, types.function(ITERATOR).ok_or_else(unknown)?)?))
     }
 
-    /// The mappings of process `pid`, in ascending order.
+    /// Returns the mappings of process `pid` in ascending address order.
     pub(super) fn walk(&self, pid: i32) -> io::Result<Vec<Mapping>> {
         let mut iterator = bpf::iterate(self.0.as_fd(), Threads::One(pid))?;
         let mut mappings: Vec<Mapping> = Vec::new();
@@ -61,7 +62,7 @@ impl Walker {
         while !buffered.fill_buf()?.is_empty() {
             buffered.read_exact(&mut record)?;
             let found = mapping(&record);
-            // When the iterator has reached the end, it repeats the last mapping without an end.
+            // After reaching the end, the iterator repeats the last mapping forever.
             if mappings.last().is_some_and(|last| found.start <= last.start) {
                 break;
             }
@@ -78,8 +79,9 @@ fn mapping(record: &[u8; RECORD]) -> Mapping {
     Mapping { start, end, flags, offset_pages, path }
 }
 
-/// `if (vma) seq_write(meta->seq, {four members of vma, vma->vm_file ? its dentry : 0})`: the context has three pointers, to
-/// `meta`, the task and the mapping; `seq` is the first of `meta`.
+/// Builds the iterator program:
+/// `if (vma) seq_write(meta->seq, {four members of vma, vma->vm_file ? its dentry : 0})`. The context holds
+/// pointers to `meta`, the task and the VMA; `seq` is the first member of `meta`.
 fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u64; 23] {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MOVE, SET, STORE};
     const STACK: u8 = 10;

@@ -1,27 +1,28 @@
-//! What an earlier agent has left, of which its successor may know little.
+//! Tests for instances adopted after an agent restart, about which the new agent may know little.
 
 use super::*;
 use dray_model::task::TaskPhase;
 
-/// A node whose agent has found an instance in this stage, and nothing else.
+/// Returns a node whose agent has adopted one instance in the given stage.
 fn adopted(instance: &str, stage: Stage) -> Bench {
     let mut node = Bench::default();
     node.observed.instances.insert(instance.parse().unwrap(), Instance::new(stage, 0));
     node
 }
 
-/// Found when the sim's agents lost what they had written to their ledgers: a task ran on both sides.
+/// Regression test: when simulated agents lost writes to their persisted assignment, a task ran on both
+/// nodes.
 #[test]
 fn what_was_frozen_for_a_migration_that_the_ledger_lacks_waits_for_the_log() {
     let mut node = adopted("redis-0@1", Stage::Frozen);
     let run = [task(1, Desired::Run)];
     for phase in [MigrationPhase::Prepared, MigrationPhase::Frozen, MigrationPhase::Restored] {
         let undecided = assignment(&run, &[migration(Side::Source, phase)]);
-        assert_eq!(node.todo(&undecided), [], "{phase:?}: the target may be given it at any moment");
-        let failure = "the node's agent was restarted meanwhile".into();
+        assert_eq!(node.todo(&undecided), [], "{phase:?}: the migration may commit at any moment");
+        let failure = "the source node's agent restarted during the migration".into();
         assert_eq!(node.milestone(&undecided), Some(Milestone::Failed { failure }), "{phase:?}");
     }
-    // One that was asked for since: nothing of it has been sent.
+    // This migration was requested later, so nothing has been sent for it.
     let next = assignment(&run, &[migration(Side::Source, MigrationPhase::Reserved)]);
     assert_eq!((node.milestone(&next), node.todo(&next)), (None, vec![Action::Thaw]));
 }
@@ -40,7 +41,7 @@ fn of_a_silent_one_nothing_is_said_and_nothing_is_done_to_it() {
         assert_eq!(node.todo(&assigned), [], "{part:?}");
         let said = Reports::of(&assigned, &node.observed);
         assert!(said.migrations.is_empty(), "{part:?}");
-        // Which counts for nothing.
+        // The scheduler ignores the `Unknown` phase.
         assert!(said.tasks.values().all(|report| report.phase == TaskPhase::Unknown), "{part:?}");
     }
     assert_eq!(adopted("redis-0@1", Stage::Silent).todo(&assignment(&[], &[])), [Action::Remove]);

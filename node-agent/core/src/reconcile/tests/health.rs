@@ -1,4 +1,4 @@
-//! What follows for a container from what its probes say.
+//! Tests for how probe results affect a container.
 
 use super::*;
 use crate::health::Standing;
@@ -10,7 +10,7 @@ fn ill() -> Event {
     Event::Examined(Standing::Ill { why: "readiness: HTTP 503 from :80/, 3 times in a row".into() })
 }
 
-/// What the node reports of its task: phase, whether it can serve, and why not.
+/// Returns the task's reported phase, readiness and message.
 fn reported(node: &Bench, assignment: &Assignment) -> (TaskPhase, bool, String) {
     let report = Reports::of(assignment, &node.observed).tasks.into_values().next().unwrap();
     (report.phase, !report.unready, report.message)
@@ -21,10 +21,10 @@ fn a_task_is_not_ready_before_its_probe_has_succeeded() {
     let mut node = Bench::default();
     let run = assignment(&[task(1, Desired::Run)], &[]);
     node.todo(&run);
-    node.happens("redis-0@1", Event::Examined(Standing::Unready { why: "readiness: no answer yet".into() }));
+    node.happens("redis-0@1", Event::Examined(Standing::Unready { why: "readiness: no result yet".into() }));
     assert_eq!(reported(&node, &run), (TaskPhase::Preparing, true, String::new()));
     node.happens("redis-0@1", Event::Started);
-    assert_eq!(reported(&node, &run), (TaskPhase::Running, false, "readiness: no answer yet".into()));
+    assert_eq!(reported(&node, &run), (TaskPhase::Running, false, "readiness: no result yet".into()));
     node.happens("redis-0@1", Event::Examined(Standing::Ready));
     assert_eq!(reported(&node, &run), (TaskPhase::Running, true, String::new()));
 }
@@ -43,12 +43,12 @@ fn an_ill_container_is_ended_and_started_again_with_back_off() {
     node.happens("redis-0@1", exit(0));
     let why = "readiness: HTTP 503 from :80/, 3 times in a row".into();
     assert_eq!(reported(&node, &run), (TaskPhase::BackOff, true, why));
-    assert_eq!(node.todo(&run), [], "its back-off has begun");
+    assert_eq!(node.todo(&run), [], "the container is in restart backoff");
     node.now_ms = 1_000;
     assert_eq!(node.todo(&run), [Action::Start(task(1, Desired::Run))]);
     node.happens("redis-0@1", Event::Started);
-    assert!(reported(&node, &run).1, "it begins anew");
-    assert_ne!(examined(&run, &node.observed), first, "another run has another checkup");
+    assert!(reported(&node, &run).1, "a restart resets the health status");
+    assert_ne!(examined(&run, &node.observed), first, "each run has its own probe results");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_policy_says_whether_an_ill_container_is_started_again() {
     }
 }
 
-/// The node to which an unhealthy task moves starts its container again, if its probes still fail there.
+/// If an unhealthy task's probes still fail after it migrates, the target node restarts the container.
 #[test]
 fn a_move_goes_on_though_the_task_is_ill() {
     let mut node = Bench::default();

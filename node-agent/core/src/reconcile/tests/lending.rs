@@ -1,4 +1,4 @@
-//! After a post-copy: the source keeps what it froze until the target has it.
+//! Post-copy tests: the source keeps the frozen container until the target has all of its memory.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn moved(side: Side, phase: MigrationPhase) -> MigrationAssignment {
     migration
 }
 
-/// A source whose task has been committed to the target.
+/// Returns a source node that has frozen its task for a post-copy migration.
 fn source() -> Bench {
     let mut node = Bench::default();
     node.todo(&assignment(&[task(1, Desired::Run)], &[]));
@@ -24,7 +24,7 @@ fn source() -> Bench {
 fn a_source_lends_until_the_target_has_all() {
     let mut node = source();
     let committed = assignment(&[], &[moved(Side::Source, MigrationPhase::Committed)]);
-    assert_eq!(node.todo(&committed), [], "its worker ends by itself");
+    assert_eq!(node.todo(&committed), [], "the send worker finishes on its own");
     node.happens("redis-0@1", Event::Sent { figures: Figures::default() });
     assert_eq!(node.todo(&committed), [Action::Lend]);
     let resumed = assignment(&[], &[moved(Side::Source, MigrationPhase::Resumed)]);

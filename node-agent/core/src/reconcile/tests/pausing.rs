@@ -1,4 +1,4 @@
-//! What follows for a container when a user pauses its task.
+//! Tests for tasks that a user pauses.
 
 use super::*;
 use crate::observed::examined;
@@ -7,7 +7,7 @@ fn wanted(paused: bool) -> Assignment {
     assignment(&[TaskAssignment { paused, ..task(1, Desired::Run) }], &[])
 }
 
-/// A node whose container is being paused.
+/// Returns a node whose container is being paused.
 fn pausing() -> Bench {
     let mut node = Bench::default();
     node.todo(&wanted(false));

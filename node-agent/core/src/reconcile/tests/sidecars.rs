@@ -4,7 +4,7 @@ use super::*;
 use crate::observed::examined;
 use crate::several::SidecarNeed;
 
-/// A node whose running task has a sidecar with this need.
+/// Returns a node whose running task has a sidecar that needs the given action.
 fn needing(need: SidecarNeed) -> Bench {
     let mut node = Bench::default();
     node.todo(&running());

@@ -1,4 +1,5 @@
-//! Checkpoints: taken once, let go or kept frozen as the log says, and restored until what was restored has run.
+//! Checkpoint tests: a checkpoint is taken once, the assignment decides whether the task is thawed
+//! afterwards, and a restore is retried until the container has run.
 
 use super::*;
 use crate::report::files;
@@ -101,7 +102,7 @@ fn a_task_that_was_left_frozen_by_a_failure_runs_on() {
     assert_eq!(node.todo(&wanted), [Action::Thaw]);
     assert_eq!(news(&node, &wanted), Some(CheckpointNews::Failed { failure: "no room".into() }));
     node.happens("redis-0@1", Event::Thawed);
-    assert_eq!(node.todo(&wanted), [], "it isn't tried again");
+    assert_eq!(node.todo(&wanted), [], "a failed checkpoint is not retried");
 }
 
 #[test]
@@ -121,18 +122,18 @@ fn a_restore_is_tried_until_what_was_restored_has_run() {
     let wanted = assignment(std::slice::from_ref(&restored), &[]);
     let mut node = Bench::default();
     assert_eq!(node.todo(&wanted), [Action::Start(restored.clone())]);
-    // Its shim has ended with an error before the worker gives up.
+    // The shim exits with an error before the worker reports the failure.
     node.happens("redis-0@1", exit(255));
     node.happens("redis-0@1", Event::StartFailed { message: "no file".into() });
     node.now_ms = 60_000;
-    assert_eq!(node.todo(&wanted), [Action::Start(restored)], "not from its image");
+    assert_eq!(node.todo(&wanted), [Action::Start(restored)], "must not fall back to the image");
     node.happens("redis-0@1", Event::Started);
     node.happens("redis-0@1", exit(1));
     node.now_ms = 120_000;
     assert_eq!(
         node.todo(&wanted),
         [Action::Start(task(1, Desired::Run))],
-        "a container that ended begins anew"
+        "a container that has run restarts from its image"
     );
 }
 
@@ -144,9 +145,9 @@ fn a_restore_that_a_new_agent_finds_half_done_is_begun_again_and_never_from_the_
     for (stage, phase, next) in [
         (Stage::Broken, TaskPhase::Preparing, Action::Start(restored.clone())),
         (Stage::Failed, TaskPhase::Failed, Action::Start(restored.clone())),
-        // Its CRIU has failed while no agent was there.
+        // CRIU failed while the agent was down.
         (Stage::Exited, TaskPhase::BackOff, Action::Start(restored.clone())),
-        // It runs only after this.
+        // The container only runs once it is released.
         (Stage::Held, TaskPhase::Preparing, Action::Release),
     ] {
         let mut node = Bench { now_ms: 60_000, ..Bench::default() };

@@ -1,4 +1,4 @@
-//! The commands of scripts that are about load, placement rules and the balancer.
+//! Script commands for load, placement rules and the balancer.
 
 use super::{Bench, Words, name};
 use crate::show;
@@ -10,7 +10,7 @@ use scheduler_core::balance::{Balancer, Trigger, balance, explain_node, explain_
 use scheduler_core::load::Metrics;
 use std::collections::BTreeMap;
 
-/// What tasks use, and what the leader knows of it.
+/// Simulated task usage, and the leader's metrics and balancer state.
 #[derive(Default)]
 pub(super) struct Measured {
     usage: BTreeMap<TaskId, TaskUsage>,
@@ -19,13 +19,16 @@ pub(super) struct Measured {
 }
 
 impl Bench {
+    /// Runs one balancer-related script command.
+    ///
     /// ```text
-    /// use TASK... cpu= memory= [limited=yes]    what they use from now on
-    /// measure SECONDS [except=NODE]             time passes, and the nodes report
-    /// round [elected=now]                       the leader balances
+    /// use TASK... cpu= memory= [limited=yes]    sets the tasks' resource usage
+    /// measure SECONDS [except=NODE]             advances time while the nodes report usage
+    /// round [elected=now]                       runs one balancing round
     /// rebalance [MOVES], why TASK|NODE, taint NODE [add= remove=], balancer [mode= eagerness= quiet=]
-    /// finish                                    all migrations under way succeed
-    /// apply NAME [cpu= priority= gpu= with= away= require= prefer= spread= strict= tolerate= automatic=no autoscale=MIN-MAX target=]
+    /// finish                                    completes all in-progress migrations
+    /// apply NAME [cpu= priority= gpu= with= away= require= prefer= spread= strict= tolerate= automatic=no
+    /// autoscale=MIN-MAX target=]
     /// ```
     pub(super) fn balancing(&mut self, words: &Words<'_>) -> Vec<String> {
         let loads = self.measured.metrics.loads(&self.state, self.now_ms);

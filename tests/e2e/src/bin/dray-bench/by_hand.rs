@@ -1,5 +1,5 @@
-//! The peer of our migrations: the same program in plain namespaces, moved
-//! with plain CRIU (`tests/e2e/by-hand.sh`).
+//! Baseline for the migration benchmark: the same application in plain namespaces, migrated with plain CRIU
+//! (`tests/e2e/by-hand.sh`).
 
 use crate::report::millis;
 use anyhow::{Context, Result, ensure};
@@ -9,23 +9,24 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// What moving it cost, in milliseconds.
+/// Timings of plain-CRIU migrations in milliseconds, one sample per migration.
 #[derive(Debug, Default)]
 pub(crate) struct ByHand {
-    /// The longest a client waited, for each move.
+    /// Downtime: the client's longest wait for a reply.
     pub(crate) stalls: Vec<f64>,
-    /// From the first request that wasn't answered to when it ran again. A client asks every millisecond.
+    /// Freeze time: from the first unanswered request until the application resumed. The client sends a
+    /// request every millisecond.
     pub(crate) freezes: Vec<f64>,
-    /// From the dump's start, also of CRIU itself, to the end.
+    /// Total time from the start of the dump, including CRIU's startup, to the end of the migration.
     pub(crate) totals: Vec<f64>,
 }
 
-/// Two machines made of namespaces; removed when dropped.
+/// Two hosts simulated with namespaces, removed on drop.
 struct Machines<'a>(&'a Path);
 
-/// Moves a program with so much memory there and back.
+/// Migrates an application with `mib` MiB of memory back and forth, `moves` times.
 pub(crate) fn measure(moves: u32, mib: u32) -> Result<ByHand> {
-    let dir = tempfile::tempdir().context("a directory")?;
+    let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
     let root = dir.path().join("image");
     dray_e2e::load::unpacked("dray-load", &root)?;
     let machines = Machines(dir.path());
@@ -43,16 +44,16 @@ pub(crate) fn measure(moves: u32, mib: u32) -> Result<ByHand> {
         measured.add(&machines, way, &client)?;
         std::thread::sleep(Duration::from_millis(300));
     }
-    ensure!(client.stop().errors.is_empty(), "the client of the baseline saw errors");
+    ensure!(client.stop().errors.is_empty(), "client saw errors during the plain CRIU baseline");
     Ok(measured)
 }
 
 impl ByHand {
-    /// Moves it once.
+    /// Runs one migration and records its timings.
     fn add(&mut self, machines: &Machines<'_>, way: [&str; 2], client: &Counting) -> Result<()> {
         let from_us = now_us();
         let printed = machines.run(&["move"], &way.map(Path::new))?;
-        // TCP waits for up to twice as long as it has waited.
+        // With exponential backoff, TCP may wait up to twice as long as it already has.
         client.goes_on(Duration::from_secs(60))?;
         let (resumed_us, took_us) = printed.trim().split_once(' ').with_context(|| format!("{printed:?}"))?;
         let tally = client.tally();
@@ -63,21 +64,22 @@ impl ByHand {
     }
 }
 
-/// The longest that the client had waited when the program ran again. What it waited after that was the network's doing.
+/// Returns the client's longest wait up to the moment the application resumed. Any later wait is caused by
+/// the network.
 fn freeze_us(tally: &Tally, from_us: u64, resumed_us: u64) -> u64 {
     let since = tally.stalls.iter().filter(|stall| stall.at_us >= from_us);
     since.map(|stall| stall.took_us.min(resumed_us.saturating_sub(stall.at_us))).max().unwrap_or(0)
 }
 
 impl Machines<'_> {
-    /// Runs the script: a command, the directory, and the command's arguments.
+    /// Runs `by-hand.sh COMMAND DIR ARGUMENTS...` and returns its stdout.
     fn run(&self, command: &[&str], arguments: &[&Path]) -> Result<String> {
         let script = repository().join("tests/e2e/by-hand.sh");
         let mut shell = Command::new(script);
         shell.args(command).arg(self.0).args(arguments).stdin(Stdio::null()).stderr(Stdio::inherit());
-        let output = shell.output().context("by-hand.sh")?;
-        ensure!(output.status.success(), "by-hand.sh {command:?}: {}", output.status);
-        String::from_utf8(output.stdout).context("its output")
+        let output = shell.output().context("failed to run by-hand.sh")?;
+        ensure!(output.status.success(), "by-hand.sh {command:?} failed: {}", output.status);
+        String::from_utf8(output.stdout).context("output of by-hand.sh is not UTF-8")
     }
 }
 

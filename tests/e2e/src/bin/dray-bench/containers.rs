@@ -1,5 +1,5 @@
-//! One container from creation to deletion, beside `runc run` of the same
-//! program in the same root file system, in turns.
+//! Benchmarks a container's lifecycle from creation to deletion, alternating with `runc run` of the same
+//! binary and root filesystem.
 
 use crate::report::{Peer, Report};
 use anyhow::{Context, Result, bail, ensure};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Where the measured containers' ids begin: beyond any cluster's.
+/// First host ID of the containers' user namespace mapping, above the range of any cluster.
 const BASE: u32 = 60_000 * 65_536;
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -22,7 +22,7 @@ pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
     let bench = Bench::new()?;
     let with_runc = Command::new("runc").arg("--version").stdout(Stdio::null()).status().is_ok();
     if !with_runc {
-        eprintln!("runc is not installed: no baseline for containers");
+        eprintln!("runc is not installed; skipping the container baseline");
     }
     let (mut ours, mut runc) = (Vec::new(), Vec::new());
     for number in 0..count {
@@ -35,14 +35,14 @@ pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Milliseconds.
+/// Returns how long `run` takes, in milliseconds.
 fn timed(run: impl FnOnce() -> Result<()>) -> Result<f64> {
     let began = Instant::now();
     run()?;
     Ok(began.elapsed().as_secs_f64() * 1e3)
 }
 
-/// The two runtimes, ready to run `/bin/true`.
+/// Dray's runtime and a runc bundle, both set up to run `/bin/true`.
 struct Bench {
     dir: tempfile::TempDir,
     runtime: Runtime,
@@ -51,7 +51,7 @@ struct Bench {
 
 impl Bench {
     fn new() -> Result<Bench> {
-        let dir = tempfile::tempdir().context("a directory")?;
+        let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711))?;
         crate::image::unpack("busybox", &dir.path().join("rootfs"))?;
         let cgroups = CgroupRoot::discover(Path::new("dray-bench"))?;
@@ -100,7 +100,7 @@ impl Bench {
             .arg(self.dir.path().join("runc"))
             .args(["run", "--bundle"])
             .arg(self.dir.path());
-        let output = command.arg(format!("bench-{number}")).stdin(Stdio::null()).output().context("runc")?;
+        let output = command.arg(format!("bench-{number}")).stdin(Stdio::null()).output().context("failed to run runc")?;
         ensure!(output.status.success(), "runc: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
@@ -110,11 +110,11 @@ impl Drop for Bench {
     fn drop(&mut self) {
         for instance in self.runtime.list().unwrap_or_default() {
             if let Err(error) = self.runtime.delete(&instance) {
-                eprintln!("delete {instance}: {error}");
+                eprintln!("failed to delete {instance}: {error}");
             }
         }
         if let Err(error) = self.cgroups.cgroup().remove() {
-            eprintln!("remove the cgroup: {error}");
+            eprintln!("failed to remove the benchmark cgroup: {error}");
         }
     }
 }
@@ -128,14 +128,14 @@ fn wait_for_exit(container: &Container, mut events: container_runtime::Events) -
                 None => continue,
             },
             Some(_other) => continue,
-            None => bail!("the shim of {} ended", container.instance()),
+            None => bail!("shim of {} exited unexpectedly", container.instance()),
         }
     };
-    ensure!(code == 0, "it ended with {code}");
+    ensure!(code == 0, "container exited with code {code}");
     Ok(())
 }
 
-/// What `runc spec` writes, but for the program and the terminal.
+/// Writes the default `runc spec` config, changed to run `/bin/true` without a terminal.
 fn write_runc_config(dir: &Path) -> Result<()> {
     if Command::new("runc").arg("spec").current_dir(dir).status().is_err() {
         return Ok(());
@@ -144,5 +144,5 @@ fn write_runc_config(dir: &Path) -> Result<()> {
     let mut config: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     config["process"]["args"] = json!(["/bin/true"]);
     config["process"]["terminal"] = json!(false);
-    std::fs::write(&path, config.to_string()).context("write runc's configuration")
+    std::fs::write(&path, config.to_string()).context("failed to write runc's config.json")
 }

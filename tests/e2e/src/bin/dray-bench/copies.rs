@@ -1,4 +1,4 @@
-//! What a second copy of a volume costs the task that writes to it, and how far behind the copy is.
+//! Benchmarks volume replication: its overhead for a writing task, and the replication lag.
 
 use crate::report::{Report, median};
 use anyhow::{Context as _, Result, ensure};
@@ -10,17 +10,17 @@ use std::time::{Duration, SystemTime};
 
 const SIZE: Size = Size { schedulers: 1, nodes: 2 };
 const TASK: &str = "writer-0";
-/// MB a second that the task wants to write.
+/// Target write rates of the task, in MB/s.
 const RATES: [u32; 2] = [10, 50];
 const EVERY: &str = "10s";
-/// For so many seconds each is looked at.
+/// Duration of each measurement, in seconds.
 const SECONDS: usize = 30;
 const PATIENT: Duration = Duration::from_secs(120);
 
-/// One second of the task's: MB written, and how many ms the slowest of them took.
+/// One second of writing: MB written, and the latency of the slowest write in ms.
 type Second = (f64, f64);
 
-/// Measures it at each rate, beside the same task without a second copy.
+/// Measures each write rate with and without a volume replica.
 pub(crate) fn measure(report: &mut Report) -> Result<()> {
     with("bench-copies", SIZE, |cluster| {
         cluster.import("python")?;
@@ -33,7 +33,7 @@ fn at(cluster: &Cluster, rate: u32, report: &mut Report) -> Result<()> {
     sleep(Duration::from_secs(SECONDS as u64));
     let alone = seconds(cluster)?;
     start(cluster, rate, 2)?;
-    wait::until("the first copy", PATIENT, || Ok(behind_s(cluster).ok()))?;
+    wait::until("the first replication", PATIENT, || Ok(behind_s(cluster).ok()))?;
     let mut behind = Vec::new();
     for _second in 0..SECONDS {
         sleep(Duration::from_secs(1));
@@ -51,7 +51,7 @@ fn at(cluster: &Cluster, rate: u32, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Starts the task, with so many copies of an empty volume.
+/// Starts the writer task on an empty volume whose `replicas` is set to `copies`.
 fn start(cluster: &Cluster, rate: u32, copies: u32) -> Result<()> {
     if cluster.task(TASK).is_ok() {
         cluster.ctl(&["delete", "workload", "writer", "--volumes", "--wait"])?;
@@ -70,7 +70,7 @@ fn start(cluster: &Cluster, rate: u32, copies: u32) -> Result<()> {
     cluster.running(TASK).map(drop)
 }
 
-/// The task's last seconds.
+/// Parses the most recent per-second samples from the writer task's log.
 fn seconds(cluster: &Cluster) -> Result<Vec<Second>> {
     let log = cluster.ctl(&["logs", TASK, "--tail", &SECONDS.to_string()])?;
     let second = |line: &str| {
@@ -83,9 +83,9 @@ fn seconds(cluster: &Cluster) -> Result<Vec<Second>> {
     Ok(seconds)
 }
 
-/// How many seconds old what is in the second copy is.
+/// Returns the replication lag: the age of the replica's data, in seconds.
 fn behind_s(cluster: &Cluster) -> Result<f64> {
-    let at = cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at).context("no copy yet")?;
+    let at = cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at).context("volume has not been replicated yet")?;
     let at = humantime::parse_rfc3339(&at).with_context(|| at.clone())?;
     Ok(SystemTime::now().duration_since(at).unwrap_or_default().as_secs_f64())
 }

@@ -1,5 +1,5 @@
-//! What etcd needs for a write: three members on this machine, like the schedulers, and each write is durable on two of them
-//! before it is answered.
+//! Baseline for scheduler writes: a three-member etcd cluster on this machine. As with the schedulers, a
+//! write is durable on two members before it is acknowledged.
 
 use crate::report::Peer;
 use anyhow::{Context, Result, ensure};
@@ -8,19 +8,18 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How many single writes are timed.
+/// Number of individual writes to time.
 const WRITES: usize = 15;
-/// How long the members may take to elect a leader.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Three members, with everything they keep. Dropping them ends them.
+/// A three-member etcd cluster and its data. Dropping it kills the members.
 struct Members {
     dir: tempfile::TempDir,
     processes: Vec<Child>,
     endpoints: String,
 }
 
-/// What was measured; nothing if etcd doesn't run here.
+/// etcd's write latency and throughput. Empty if etcd can't run on this machine.
 #[derive(Debug, Default)]
 pub(crate) struct Writes {
     took: Vec<f64>,
@@ -28,20 +27,20 @@ pub(crate) struct Writes {
 }
 
 impl Writes {
-    /// Measures them; if that fails, it is told why.
+    /// Benchmarks etcd. On failure, prints the error and returns empty results.
     pub(crate) fn measure() -> Writes {
         measure().unwrap_or_else(|error| {
-            println!("no baseline of etcd: {error:#}");
+            println!("skipping the etcd baseline: {error:#}");
             Writes::default()
         })
     }
 
-    /// Milliseconds that each `etcdctl put` took, its own start included.
+    /// Latency of each `etcdctl put` in milliseconds, including process startup.
     pub(crate) fn took(&self) -> Peer<'_> {
         Peer { name: "etcd", values: &self.took }
     }
 
-    /// Writes per second, as `etcdctl check perf` finds with hundreds of clients.
+    /// Writes per second, as measured by `etcdctl check perf` with hundreds of clients.
     pub(crate) fn per_s(&self) -> Peer<'_> {
         Peer { name: "etcd", values: &self.per_s }
     }
@@ -49,18 +48,18 @@ impl Writes {
 
 fn measure() -> Result<Writes> {
     let members = Members::start()?;
-    wait::until("etcd's leader", PATIENCE, || members.ctl(&["put", "probe", "0"]).map(Some))?;
+    wait::until("etcd to elect a leader", PATIENCE, || members.ctl(&["put", "probe", "0"]).map(Some))?;
     let put = |number: usize| {
         let began = Instant::now();
         members.ctl(&["put", "probe", &number.to_string()])?;
         Ok(began.elapsed().as_secs_f64() * 1e3)
     };
     let took = (1..=WRITES).map(put).collect::<Result<_>>()?;
-    // It calls everything below 8,000 a failure.
+    // Ignore the exit status: `check perf` fails below 8,000 writes/s.
     let said = members.command(&["check", "perf", "--load", "l"]).output()?;
     let said = String::from_utf8_lossy(&said.stdout).into_owned();
     let per_s = said.split(" writes/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
-    let per_s = per_s.with_context(|| format!("etcdctl check perf says {said:?}"))?;
+    let per_s = per_s.with_context(|| format!("unexpected output from etcdctl check perf: {said:?}"))?;
     Ok(Writes { took, per_s: vec![per_s] })
 }
 
@@ -84,7 +83,7 @@ impl Members {
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-            members.processes.push(command.spawn().context("etcd")?);
+            members.processes.push(command.spawn().context("failed to start etcd")?);
         }
         Ok(members)
     }
@@ -96,7 +95,7 @@ impl Members {
     }
 
     fn ctl(&self, arguments: &[&str]) -> Result<()> {
-        let output = self.command(arguments).output().context("etcdctl")?;
+        let output = self.command(arguments).output().context("failed to run etcdctl")?;
         ensure!(output.status.success(), "etcdctl: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }
@@ -105,7 +104,7 @@ impl Members {
 impl Drop for Members {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // One that has ended by itself is no problem.
+            // The member may already have exited.
             let _ = process.kill();
             let _ = process.wait();
         }

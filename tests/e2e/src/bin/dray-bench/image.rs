@@ -1,4 +1,4 @@
-//! An example image's root file system in a directory, for the peers.
+//! Unpacks an example image into a root filesystem directory, for the baseline runtimes.
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::repository;
@@ -16,11 +16,11 @@ pub(crate) fn unpack(name: &str, root: &Path) -> Result<()> {
     tar("-xf", &archive, &layout)?;
     let blob = |digest: &Value| -> Result<std::path::PathBuf> {
         let digest = digest.as_str().and_then(|digest| digest.strip_prefix("sha256:"));
-        Ok(layout.join("blobs/sha256").join(digest.context("no digest")?))
+        Ok(layout.join("blobs/sha256").join(digest.context("missing sha256 digest in the image layout")?))
     };
     let index = read(&layout.join("index.json"))?;
     let manifest = read(&blob(&index["manifests"][0]["digest"])?)?;
-    for layer in manifest["layers"].as_array().context("no layers")? {
+    for layer in manifest["layers"].as_array().context("image manifest has no layers")? {
         tar("-xzf", &blob(&layer["digest"])?, root)?;
     }
     std::fs::remove_dir_all(&layout).with_context(|| layout.display().to_string())
@@ -32,7 +32,7 @@ fn read(path: &Path) -> Result<Value> {
 }
 
 fn tar(flags: &str, archive: &Path, into: &Path) -> Result<()> {
-    let status = Command::new("tar").arg(flags).arg(archive).arg("-C").arg(into).status().context("tar")?;
-    ensure!(status.success(), "tar {flags} {}: {status}", archive.display());
+    let status = Command::new("tar").arg(flags).arg(archive).arg("-C").arg(into).status().context("failed to run tar")?;
+    ensure!(status.success(), "tar {flags} {} failed: {status}", archive.display());
     Ok(())
 }

@@ -1,9 +1,10 @@
-//! Figures beside a peer's, measured in the same run on the same machine.
+//! Benchmarks Dray against baselines (plain CRIU, podman, runc and others), measured in the same run on the
+//! same machine.
 //!
-//! Prints a table and writes `target/bench/report.json`. A figure without a
-//! peer has no baseline. Where a bar of the design is missed, it tells where
-//! the time goes: the steps of the migrations, and of one more the stretches
-//! of CRIU's own logs (kept in `target/bench/criu`); or what is in memory.
+//! Prints a table and writes `target/bench/report.json`. Not every metric has a baseline. When a metric
+//! exceeds its design threshold, the benchmark prints a breakdown: either the duration of each migration step
+//! plus the longest gaps in CRIU's logs from one extra migration (saved in `target/bench/criu`), or memory
+//! usage.
 
 mod by_hand;
 mod containers;
@@ -29,49 +30,49 @@ use report::Report;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Checkpoints of each other engine.
+/// Maximum number of checkpoint/restore runs for each baseline engine.
 const PEERS: u32 = 10;
 
-/// Measures Dray beside plain CRIU, podman and runc
+/// Benchmark Dray against plain CRIU, podman and runc
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Migrations of each kind
+    /// Number of migrations per case
     #[arg(long, default_value_t = 50)]
     runs: u32,
-    /// Seconds after which a kind of migration over a limited link, or of more
-    /// than 1 GiB, begins no other; the others always have all their runs
+    /// Time budget in seconds for each case with a rate-limited link or more than 1 GiB of memory; other
+    /// cases always complete all runs
     #[arg(long, default_value_t = 180)]
     budget: u64,
-    /// Only what has this in its name: a migration as 1GiB.50MBps.1gbit, tracked,
+    /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or tracked,
     /// resets, containers, replicas, copies, network, pulls, scale or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
-    /// How many containers, one after the other
+    /// Number of containers to run sequentially
     #[arg(long, default_value_t = 50)]
     containers: u32,
-    /// How many replicas at once
+    /// Number of replicas to start at once
     #[arg(long, default_value_t = 50)]
     replicas: u32,
-    /// Megabytes of the image that is pulled; it has 40 files for each
+    /// Size of the pulled image in MB (40 files per MB)
     #[arg(long, default_value_t = 500)]
     image_mb: usize,
-    /// How many nodes get that image at once
+    /// Number of nodes that pull the image concurrently
     #[arg(long, default_value_t = 10)]
     image_nodes: u8,
-    /// Sizes of clusters of hollow nodes
+    /// Cluster sizes for the scale benchmark, in hollow (simulated) nodes
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_values_t = [100, 1_000, 5_000])]
     hollow: Vec<u32>,
 }
 
 fn main() -> ExitCode {
-    // Shims are re-execs of this program, and must stay single-threaded.
+    // Shims are re-execs of this binary, and must stay single-threaded.
     if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
         return code;
     }
     match run(&Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("The bench failed: {error:#}");
+            eprintln!("benchmark failed: {error:#}");
             ExitCode::FAILURE
         }
     }

@@ -1,4 +1,4 @@
-//! How long a migration stops a program, by its memory, by how fast it changes it, and by the link.
+//! Benchmarks migration downtime by memory size, dirty rate and link speed.
 
 mod case;
 mod criu;
@@ -21,35 +21,36 @@ use steps::Steps;
 
 const SIZE: Size = Size { schedulers: 3, nodes: 3 };
 
-/// How much to measure.
+/// Which benchmarks to run, and for how long.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
-    /// Migrations of each case.
+    /// Number of migrations per case.
     pub(crate) runs: u32,
-    /// After this no other one is begun, where there is a budget ([`Case::budget`]).
+    /// Time after which a case starts no more migrations, if [`Case::budget`] applies.
     pub(crate) budget: Duration,
-    /// Cases whose name contains one of these; all if there are none.
+    /// Name filters, matched as substrings. Empty selects everything.
     pub(crate) only: Vec<String>,
 }
 
 impl Plan {
-    /// Whether something of this name is to be measured.
+    /// Returns whether the benchmark `name` is selected.
     pub(crate) fn includes(&self, name: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|only| name.contains(only.as_str()))
     }
 }
 
-/// Whether something is measured that other engines can be compared with: what they do has no link and no client.
+/// Returns whether the plan includes the case that is compared with podman and runc. Their baselines use no
+/// network link and no client.
 pub(crate) fn beside_engines(plan: &Plan) -> bool {
     plan.includes(&Case::SMALLEST.name())
 }
 
-/// Moves programs in a cluster, and by hand.
+/// Runs each selected case with Dray and, where applicable, with plain CRIU.
 pub(crate) fn measure(plan: &Plan, engines: &Engines, report: &mut Report) -> Result<()> {
     let mut smallest = None;
     for case in Case::all().into_iter().filter(|case| plan.includes(&case.name())) {
         let by_hand = case.by_hand().map(|moves| by_hand::measure(plan.runs.min(moves), case.mib));
-        let by_hand = by_hand.transpose().context("plain CRIU by hand")?.unwrap_or_default();
+        let by_hand = by_hand.transpose().context("failed to measure the plain CRIU baseline")?.unwrap_or_default();
         let mut moves = Moves::default();
         with_limits("bench", SIZE, ("2", "8Gi"), |cluster| {
             cluster.import_load()?;
@@ -93,7 +94,7 @@ fn add(case: Case, moves: &Moves, by_hand: &ByHand, engines: &Engines, report: &
     }
 }
 
-/// Memory alone must not make the stall longer: 1 GiB beside 16 MiB.
+/// Reports the difference in downtime between 1 GiB and 16 MiB. Memory size alone must not increase downtime.
 fn compare(report: &mut Report) {
     let stall = |case: Case| format!("migrate.stall.{}.p50", case.name());
     if let (Some(large), Some(small)) =
@@ -108,23 +109,23 @@ fn missed(case: Case, moves: &Moves, report: &mut Report) -> Vec<Bar> {
     bars.filter(|bar| report.exceeds(&bar.figure, bar.most)).collect()
 }
 
-/// Says which bars were missed, and where the time or the memory goes.
+/// Prints the exceeded thresholds, with a breakdown of time or memory usage.
 fn tell(missed: &[Bar], moves: &Moves, smallest: Option<&Steps>, scene: &mut Scene<'_>) -> Result<()> {
     for bar in missed {
-        println!("Missed: the bar for {} is {}.", bar.figure, bar.most);
+        println!("FAILED: {} exceeds its threshold of {}.", bar.figure, bar.most);
     }
     let wants = |story| missed.iter().any(|bar| bar.story == story);
     if wants(Story::Memory) {
-        println!("What is in memory, after all moves:\n{}", moves.processes.story());
+        println!("Memory usage after all migrations:\n{}", moves.processes.story());
     }
     if wants(Story::Pairs) {
-        println!("The moves with the longest stall beside their freeze:\n{}", moves.worst_pairs());
+        println!("Migrations whose downtime exceeded their freeze time the most:\n{}", moves.worst_pairs());
     }
     if let Some(smallest) = smallest.filter(|_| wants(Story::BesideSmallest)) {
-        println!("Where the time goes, beside 16 MiB (medians):\n{}", moves.steps.beside(smallest));
+        println!("Median step durations, compared with 16 MiB:\n{}", moves.steps.beside(smallest));
     }
     if wants(Story::Steps) {
-        println!("Where the time goes (medians):\n{}", moves.steps.story());
+        println!("Median step durations:\n{}", moves.steps.story());
     }
     if wants(Story::Steps) || wants(Story::BesideSmallest) {
         println!("{}", criu::one_more(scene)?);

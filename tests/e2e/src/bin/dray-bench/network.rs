@@ -1,4 +1,5 @@
-//! What the cluster's network costs: beside Docker's and the plain wire between the nodes, and beside dnsmasq for names.
+//! Benchmarks the cluster network against Docker's networks and the underlay, and cluster DNS against
+//! dnsmasq.
 
 use crate::report::{Peer, Report, median, millis};
 use crate::scale::{Hollow, memory_mib, workload};
@@ -11,31 +12,32 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const SIZE: Size = Size { schedulers: 1, nodes: 3 };
-/// How often everything is measured in turn, because machines are faster in one second than in the next, and how long each time.
+/// Number of rounds, each measuring every path for `SECONDS`. Interleaving the paths evens out fluctuations
+/// in machine speed.
 const ROUNDS: usize = 7;
 const SECONDS: &str = "1";
-/// Where the servers listen that are no tasks.
+/// Port of the server that runs directly on a node, outside any task.
 const PLAIN: u16 = 9000;
-/// Where every node answers for names.
+/// Address of the DNS server on every node.
 const RESOLVER: &str = "10.88.0.1:53";
 const SERVICES: u32 = 1000;
 const TASKS_PER_SERVICE: u32 = 10;
-/// How many changes are followed.
+/// Number of service changes whose propagation is timed.
 const CHANGES: u32 = 10;
 
-/// How fast each way to a server is, in each round.
+/// Results for each network path, one sample per round.
 #[derive(Debug, Default)]
 struct Speeds {
-    /// Between programs on two nodes that are no tasks.
+    /// Between host processes on two nodes, over the underlay.
     wire: Vec<Speed>,
     two_nodes: Vec<Speed>,
     one_node: Vec<Speed>,
-    /// From a task on another node to the service's address.
+    /// From a task on another node to the service IP.
     service: Vec<Speed>,
     published: Vec<Speed>,
 }
 
-/// Measures all of it.
+/// Runs all network benchmarks.
 pub(crate) fn measure(report: &mut Report) -> Result<()> {
     let mut ours = Speeds::default();
     with("bench", SIZE, |cluster| {
@@ -45,7 +47,7 @@ pub(crate) fn measure(report: &mut Report) -> Result<()> {
         }
         let home = cluster.running("echo-0")?.node;
         let mut others = cluster.node_names().into_iter().filter(|node| *node != home);
-        let away = others.next().context("there are others")?;
+        let away = others.next().context("cluster needs a second node")?;
         for (task, node) in [("near-0", &home), ("far-0", &away)] {
             if cluster.running(task)?.node != *node {
                 cluster.moved(task, node)?;
@@ -59,10 +61,10 @@ pub(crate) fn measure(report: &mut Report) -> Result<()> {
         names(cluster, &home, report)
     })?;
     let [overlay, near, published] = docker()?;
-    let wire = ("the plain wire", &ours.wire);
+    let wire = ("underlay", &ours.wire);
     add(report, "two_nodes", &ours.two_nodes, &[("Docker's overlay", &overlay), wire]);
     add(report, "one_node", &ours.one_node, &[("Docker's overlay", &near), wire]);
-    add(report, "service", &ours.service, &[("its task's address", &ours.two_nodes)]);
+    add(report, "service", &ours.service, &[("task IP", &ours.two_nodes)]);
     add(report, "published", &ours.published, &[("Docker's published port", &published), wire]);
     many_services(report)
 }
@@ -95,7 +97,7 @@ fn speeds(cluster: &Cluster, home: &str, speeds: &mut Speeds) -> Result<()> {
     Ok(())
 }
 
-/// Docker's overlay between two machines and on one, and its published port.
+/// Measures Docker's overlay network across two hosts and on one host, and a Docker published port.
 fn docker() -> Result<[Vec<Speed>; 3]> {
     let measured = Command::new(repository().join("tests/e2e/docker-network.sh"))
         .arg(program("dray-talk")?)
@@ -103,10 +105,10 @@ fn docker() -> Result<[Vec<Speed>; 3]> {
         .arg(home().join("docker"))
         .stderr(Stdio::null())
         .output()
-        .context("run docker-network.sh")?;
+        .context("failed to run docker-network.sh")?;
     let text = String::from_utf8_lossy(&measured.stdout);
     let speeds: Vec<Speed> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    ensure!(speeds.len() == 3 * ROUNDS, "docker-network.sh has measured too little: {}", measured.status);
+    ensure!(speeds.len() == 3 * ROUNDS, "docker-network.sh returned too few results: {}", measured.status);
     Ok([0, 1, 2].map(|way| speeds.iter().skip(way).step_by(3).copied().collect()))
 }
 
@@ -122,7 +124,7 @@ fn add(report: &mut Report, kind: &str, ours: &[Speed], peers: &[(&'static str, 
     put("throughput", "MB/s", |speed| speed.megabytes_per_s);
 }
 
-/// What `dray-talk speed` says.
+/// Runs `dray-talk speed` and parses its output.
 fn said<T: DeserializeOwned>(cluster: &Cluster, how: &[&str], talk: &str, to: &str) -> Result<T> {
     let text = cluster.ctl(&[how, &[talk, "speed", to, "--seconds", SECONDS]].concat())?;
     serde_json::from_str(text.trim()).with_context(|| text)
@@ -133,7 +135,7 @@ fn talk(words: &[&str]) -> Result<Vec<String>> {
     Ok([program].into_iter().chain(words.iter().map(|word| (*word).to_owned())).collect())
 }
 
-/// Starts a program on a node that is no task. It has begun to listen when this returns.
+/// Starts a host process on a node, and gives it 500 ms to start listening.
 fn start(cluster: &Cluster, node: &str, words: &[String]) -> Result<Child> {
     let words = ["local", "exec", node].into_iter().chain(words.iter().map(String::as_str));
     let words: Vec<&str> = words.collect();
@@ -165,7 +167,7 @@ fn names(cluster: &Cluster, node: &str, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// What a node pays for many services, and how long it takes until it knows of a change.
+/// Measures a node's memory overhead for many services, and how long a change takes to reach it.
 fn many_services(report: &mut Report) -> Result<()> {
     let cluster = Hollow::new(100)?;
     let agent = cluster.pid("node-1")?;
@@ -176,7 +178,7 @@ fn many_services(report: &mut Report) -> Result<()> {
     let last = format!("s{}-{}", SERVICES - 1, TASKS_PER_SERVICE - 1);
     known(&cluster, &last)?;
     report.add("network.services.1000.known", "s", began.elapsed().as_secs_f64());
-    // What else it learns meanwhile.
+    // Let the node receive the remaining updates.
     std::thread::sleep(Duration::from_secs(5));
     report.add("network.services.1000.memory", "MiB", memory_mib(agent)? - before);
     let mut took = Vec::new();
@@ -190,7 +192,7 @@ fn many_services(report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the first node can say where a task is.
+/// Waits until DNS on the first node resolves `task`.
 fn known(cluster: &Hollow, task: &str) -> Result<()> {
     let words = talk(&["ask", RESOLVER, task])?;
     let words: Vec<&str> =

@@ -1,5 +1,5 @@
-//! What other container engines need to checkpoint and restore a program of 16 MiB, without any transfer: `podman` and
-//! `runc`, with the same CRIU.
+//! Baselines: the time `podman` and `runc` take to checkpoint and restore a 16 MiB application, with the same
+//! CRIU and no transfer.
 
 use crate::report::{Peer, Report};
 use anyhow::{Context, Result, ensure};
@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 const PROGRAM: [&str; 3] = ["/bin/dray-load", "--mib", "16"];
 const NAME: &str = "dray-bench-peer";
-/// Default limits above what a machine may allow are refused.
+/// Explicit ulimits, because the engines' defaults fail on machines with lower hard limits.
 pub(crate) const LIMITS: [&str; 4] = ["--ulimit", "nofile=1024:4096", "--ulimit", "nproc=4096:4096"];
 
-/// Milliseconds of work for each checkpoint and restore. Empty for an engine that doesn't run here.
+/// Duration of each checkpoint and restore, in milliseconds. Empty for an engine that can't run on this
+/// machine.
 #[derive(Debug, Default)]
 pub(crate) struct Engines {
     podman: Vec<f64>,
@@ -21,7 +22,7 @@ pub(crate) struct Engines {
 }
 
 impl Engines {
-    /// Measures both; a peer that doesn't run here is told with its own words.
+    /// Measures podman and runc. If an engine fails, prints its error and skips it.
     pub(crate) fn measure(count: u32, report: &mut Report) -> Engines {
         let mut work = |name, measured: Result<Vec<f64>>| match measured {
             Ok(work) => {
@@ -29,30 +30,31 @@ impl Engines {
                 work
             }
             Err(error) => {
-                println!("no baseline of {name}: {error:#}");
+                println!("skipping the {name} baseline: {error:#}");
                 Vec::new()
             }
         };
         Engines { podman: work("podman", podman(count)), runc: work("runc", runc(count)) }
     }
 
-    /// What our freezes and stalls stand beside: all that work is done while the program doesn't run.
+    /// Returns the baselines for Dray's freeze time and downtime. The application is stopped for the whole
+    /// checkpoint and restore.
     pub(crate) fn peers(&self) -> [Peer<'_>; 2] {
         [("podman", &self.podman), ("runc", &self.runc)].map(|(name, values)| Peer { name, values })
     }
 }
 
-/// An engine, with everything it keeps in a directory that goes with it.
+/// A container engine whose state lives in a temporary directory.
 struct Engine {
     dir: tempfile::TempDir,
     command: Vec<String>,
-    /// Ends the container and what belongs to it.
+    /// Arguments that remove the container and its resources.
     remove: Vec<&'static str>,
 }
 
 impl Engine {
     fn new(command: &[&str], places: &[&str], remove: &[&'static str]) -> Result<Engine> {
-        let dir = tempfile::tempdir_in("/dev/shm").context("a directory")?;
+        let dir = tempfile::tempdir_in("/dev/shm").context("failed to create a temporary directory in /dev/shm")?;
         let mut words: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
         for place in places {
             words.extend([(*place).to_owned(), dir.path().join(place).to_string_lossy().into_owned()]);
@@ -72,16 +74,17 @@ impl Engine {
         command
     }
 
-    /// Runs it to its end.
+    /// Runs an engine command to completion.
     fn run(&self, arguments: &[&str]) -> Result<()> {
         let mut command = self.command(arguments);
-        // A detached container keeps the output open: no pipe, or its end would be waited for.
+        // Write to a file: a detached container keeps its output open, so reading a pipe would never reach
+        // EOF.
         let said = self.path("said");
         let output = std::fs::File::create(&said)?;
         let status = command.stdout(output.try_clone()?).stderr(output).status();
         let status = status.with_context(|| self.command[0].clone())?;
         let said = std::fs::read_to_string(&said).unwrap_or_default();
-        ensure!(status.success(), "{} {}: {}", self.command[0], arguments[0], said.trim());
+        ensure!(status.success(), "{} {} failed: {}", self.command[0], arguments[0], said.trim());
         Ok(())
     }
 }
@@ -94,12 +97,12 @@ impl Drop for Engine {
     }
 }
 
-/// Where they look for CRIU.
+/// Returns a `PATH` in which the engines find Dray's CRIU first.
 fn path() -> String {
     format!("/opt/dray/criu:{}", std::env::var("PATH").unwrap_or_default())
 }
 
-/// Milliseconds of work from the checkpoint's begin to the restore's end.
+/// Returns the total duration of `steps`, in milliseconds.
 fn timed(steps: &[&dyn Fn() -> Result<()>]) -> Result<f64> {
     let mut took = Duration::ZERO;
     for step in steps {
@@ -107,12 +110,13 @@ fn timed(steps: &[&dyn Fn() -> Result<()>]) -> Result<f64> {
         step()?;
         took += began.elapsed();
     }
-    // The program answers once it has its memory.
+    // The application responds only once its memory is restored.
     std::thread::sleep(Duration::from_millis(300));
     Ok(took.as_secs_f64() * 1e3)
 }
 
-/// `checkpoint --export` and `restore --import`; removing the old container in between isn't counted.
+/// Times `checkpoint --export` plus `restore --import`, excluding the removal of the old container in
+/// between.
 fn podman(count: u32) -> Result<Vec<f64>> {
     let command = ["podman", "--runtime", "runc", "--cgroup-manager", "cgroupfs", "--events-backend", "file"];
     let remove = ["rm", "--force", "--time", "0", "--ignore", NAME];
@@ -142,27 +146,27 @@ fn runc(count: u32) -> Result<Vec<f64>> {
     let engine = Engine::new(&["runc"], &["--root"], &["delete", "--force", NAME])?;
     engine.run(&["spec"])?;
     write_config(&engine.dir.path().join("config.json"))?;
-    // CRIU can't carry a file of the machine's as standard output.
+    // CRIU can't checkpoint a container whose stdout is a host file.
     let begin =
         engine.command(&["run", "--detach", NAME]).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    ensure!(begin.context("runc")?.success(), "runc run failed");
+    ensure!(begin.context("failed to run runc")?.success(), "runc run failed");
     std::thread::sleep(Duration::from_secs(1));
     let images = engine.path("images");
     let save = || engine.run(&["checkpoint", "--tcp-established", "--image-path", &images, NAME]);
     let load = || {
         let mut restore =
             engine.command(&["restore", "--detach", "--tcp-established", "--image-path", &images, NAME]);
-        let status = restore.stdout(Stdio::null()).stderr(Stdio::null()).status().context("runc")?;
-        ensure!(status.success(), "runc restore: {status}");
+        let status = restore.stdout(Stdio::null()).stderr(Stdio::null()).status().context("failed to run runc")?;
+        ensure!(status.success(), "runc restore failed: {status}");
         Ok(())
     };
     (0..count).map(|_| timed(&[&save, &load])).collect()
 }
 
-/// What `runc spec` writes, but for the program and the terminal.
+/// Changes the default `runc spec` config to run `dray-load` without a terminal.
 fn write_config(path: &Path) -> Result<()> {
     let mut config: Value = serde_json::from_slice(&std::fs::read(path)?)?;
     config["process"]["args"] = json!(PROGRAM);
     config["process"]["terminal"] = json!(false);
-    std::fs::write(path, config.to_string()).context("write runc's configuration")
+    std::fs::write(path, config.to_string()).context("failed to write runc's config.json")
 }

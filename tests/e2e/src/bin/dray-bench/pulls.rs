@@ -1,5 +1,5 @@
-//! From a registry on this machine to a container that has run, beside podman and Docker; the same for many nodes; and the room
-//! that images take.
+//! Benchmarks pulling an image from a local registry and running it, compared with podman and Docker. Also
+//! measures pulls on many nodes and the disk usage of images.
 
 mod engines;
 
@@ -14,14 +14,14 @@ use std::path::Path;
 use std::time::Instant;
 
 const FILE_BYTES: usize = 25_000;
-/// The large image has its files in so many layers, and a shell in one more.
+/// Number of layers that hold the large image's files. One more layer holds a shell.
 const LAYERS: usize = 4;
-/// How many images have the large one as their base.
+/// Number of images built on top of the large image.
 const VARIANTS: usize = 10;
 const PULLS_MAX: u32 = 3;
 const STARTS_MAX: u32 = 20;
 
-/// What one engine has needed.
+/// Measurements for one engine.
 #[derive(Default)]
 struct Figures {
     pull_s: Vec<f64>,
@@ -29,7 +29,7 @@ struct Figures {
     disk_mb: Vec<f64>,
 }
 
-/// Measures with an image of so many megabytes.
+/// Runs the pull benchmarks with an image of `mb` megabytes.
 pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut Report) -> Result<()> {
     std::fs::create_dir_all(home())?;
     // All engines write to the same disk.
@@ -42,7 +42,7 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut Report) -> R
         let ours = figures(&Engine::dray(cluster)?, &name, runs)?;
         let theirs = |engine: Result<Engine>| {
             let measured = engine.and_then(|engine| figures(&engine, &name, runs));
-            measured.inspect_err(|error| println!("no baseline: {error:#}")).unwrap_or_default()
+            measured.inspect_err(|error| println!("skipping a pull baseline: {error:#}")).unwrap_or_default()
         };
         let podman = theirs(Engine::podman(cluster, dir.path()));
         let docker = theirs(Engine::docker(cluster, dir.path(), &registry));
@@ -57,7 +57,7 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut Report) -> R
             cluster.ctl_with(&["apply", "-f", "-", "--wait", "--timeout", "10m"], manifest.as_bytes())
         })?;
         let used: BTreeSet<_> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
-        ensure!(used.len() == usize::from(nodes), "the tasks run only on {used:?}");
+        ensure!(used.len() == usize::from(nodes), "expected tasks on every node, found them only on {used:?}");
         let name = format!("image.pull_and_start.{mb}MB.{nodes}nodes");
         report.add(&name, "s", took);
         report.add(
@@ -75,9 +75,10 @@ fn serve(cluster: &Cluster, dir: &Path) -> Result<Registry> {
     Ok(registry)
 }
 
-/// Puts `large:base`, and its variants `large:0` and so on. Returns the compressed bytes of the base.
+/// Pushes `large:base` and its variants `large:0`, `large:1`, etc. Returns the compressed size of the base in
+/// bytes.
 fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
-    // The files are pieces of a real program, so they compress as those of real images do.
+    // The files are chunks of a real binary, so they compress like those of real images.
     let (source, bytes) = (program("dray-node-agent")?, mb * 1_000_000 / LAYERS);
     let pieces =
         format!("while cat {}; do :; done | head -c {bytes} | split -a 4 -b {FILE_BYTES}", source.display());
@@ -99,7 +100,7 @@ fn figures(engine: &Engine, name: &str, runs: u32) -> Result<Figures> {
         if run > 0 {
             engine.remove(&base)?;
         }
-        // Nobody waits for what others have left unwritten.
+        // Flush first, so that a run doesn't pay for earlier runs' dirty pages.
         rustix::fs::sync();
         figures.pull_s.push(timed(|| engine.run(&base))?);
     }
@@ -109,7 +110,7 @@ fn figures(engine: &Engine, name: &str, runs: u32) -> Result<Figures> {
     }
     (0..VARIANTS).try_for_each(|number| engine.run(&format!("{name}:{number}")))?;
     let used = sh(&engine.store, "du -s --block-size=1MB .")?;
-    figures.disk_mb.push(used.split_whitespace().next().context("du says nothing")?.parse()?);
+    figures.disk_mb.push(used.split_whitespace().next().context("du printed no output")?.parse()?);
     Ok(figures)
 }
 
@@ -124,11 +125,11 @@ fn add(report: &mut Report, mb: usize, [ours, podman, docker]: [&Figures; 3]) {
     add("image.run_present", "ms", |figures| &figures.start_ms);
     add(&format!("image.disk.{VARIANTS}_with_one_base"), "MB", |figures| &figures.disk_mb);
     if !podman.pull_s.is_empty() && report.exceeds(&pull, median(&podman.pull_s) / 2.0) {
-        println!("{pull} is more than half of podman's");
+        println!("{pull} exceeds its threshold of half of podman's time");
     }
 }
 
-/// How many seconds some work takes.
+/// Returns how long `work` takes, in seconds.
 fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
     let began = Instant::now();
     work().map(|_| began.elapsed().as_secs_f64())

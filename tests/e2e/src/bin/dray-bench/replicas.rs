@@ -1,4 +1,4 @@
-//! From `apply` to everything running, for many replicas at once.
+//! Benchmarks the time from `apply` until many replicas are all running.
 
 use crate::report::Report;
 use anyhow::Result;
@@ -13,7 +13,7 @@ pub(crate) fn measure(count: u32, report: &mut Report) -> Result<()> {
     let mut took = f64::NAN;
     with("bench", SIZE, |cluster| {
         cluster.import("busybox")?;
-        // The image is on every node and was used once.
+        // Warm-up: get the image onto every node and use it once.
         cluster.apply(&shell("first", 3, COUNT))?;
         (0..3).try_for_each(|slot| cluster.running(&format!("first-{slot}")).map(drop))?;
         let began = Instant::now();

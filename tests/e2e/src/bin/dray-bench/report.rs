@@ -1,46 +1,46 @@
-//! The figures, as a table and as a file.
+//! Collects benchmark metrics and writes them as a table and as JSON.
 
 use anyhow::{Context, Result};
 use comfy_table::{Table, presets};
 use dray_e2e::cluster::repository;
 use serde::Serialize;
 
-/// Everything measured, in order.
+/// All metrics of a benchmark run, in the order they were added.
 #[derive(Debug, Default)]
 pub(crate) struct Report(Vec<Figure>);
 
-/// One figure.
+/// One row of the report.
 #[derive(Debug, Serialize)]
 struct Figure {
-    /// `migrate.stall.16MiB.idle.unlimited.p50`.
+    /// Dotted name, such as `migrate.stall.16MiB.idle.unlimited.p50`.
     name: String,
     value: f64,
     unit: &'static str,
-    /// How many were measured.
+    /// Number of samples.
     runs: Option<usize>,
-    /// Which of them this is: `median`, `p99` or, of fewer than a hundred, `maximum`.
+    /// The statistic that `value` represents: `median`, `p99`, or `maximum` for fewer than 100 samples.
     quantile: Option<&'static str>,
-    /// The first peer's value in the same run.
+    /// The first baseline's value, from the same run.
     baseline: Option<f64>,
-    /// Value by baseline.
+    /// `value` divided by `baseline`.
     ratio: Option<f64>,
-    /// All peers.
+    /// Comparisons with all baselines.
     peers: Vec<Beside>,
-    /// The most it may be.
+    /// The maximum acceptable value.
     bar: Option<f64>,
 }
 
-/// A peer's figure of the same kind.
+/// A baseline's value for the same metric.
 #[derive(Debug, Serialize)]
 struct Beside {
     name: &'static str,
     value: f64,
-    /// Ours by the peer's.
+    /// Dray's value divided by the baseline's.
     ratio: f64,
     runs: usize,
 }
 
-/// What a peer needed, in the same run on the same machine; nothing if it wasn't measured.
+/// A baseline's samples, from the same run on the same machine. Empty if it wasn't measured.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer<'a> {
     pub(crate) name: &'static str,
@@ -63,7 +63,7 @@ impl Figure {
         }
     }
 
-    /// The value of which a share of all isn't larger, beside those of peers.
+    /// Creates a metric from the `share` quantile of `values`, compared with the baselines.
     fn of(name: &str, values: &[f64], share: f64, peers: &[Peer<'_>]) -> Figure {
         let figure = Figure {
             runs: Some(values.len()),
@@ -73,7 +73,7 @@ impl Figure {
         figure.beside(share, peers)
     }
 
-    /// Adds what peers needed to a figure: of each peer the value of which a share of all isn't larger. Peers without values are left out.
+    /// Adds a comparison with the `share` quantile of each baseline. Skips baselines without samples.
     fn beside(self, share: f64, peers: &[Peer<'_>]) -> Figure {
         let beside = |peer: &Peer<'_>| {
             let theirs = percentile(peer.values, share);
@@ -87,7 +87,7 @@ impl Figure {
     fn row(&self) -> [String; 7] {
         let number = |value: f64| format!("{value:.2}");
         let runs = self.runs.map(|runs| format!("{} of {runs}", self.quantile.unwrap_or("median")));
-        let beside = |peer: &Beside| format!("{} {:.2} ({} of them)", peer.name, peer.value, peer.runs);
+        let beside = |peer: &Beside| format!("{} {:.2} (n={})", peer.name, peer.value, peer.runs);
         let peers: Vec<String> = self.peers.iter().map(beside).collect();
         let ratios: Vec<String> = self.peers.iter().map(|peer| number(peer.ratio)).collect();
         let cells = [self.name.clone(), number(self.value), self.unit.to_owned(), runs.unwrap_or_default()];
@@ -98,24 +98,25 @@ impl Figure {
 }
 
 impl Report {
-    /// Adds a figure.
+    /// Adds a single value without a baseline.
     pub(crate) fn add(&mut self, name: &str, unit: &'static str, value: f64) {
         self.push(Figure::new(name, unit, value));
     }
 
-    /// Adds a figure beside peers' medians, the closest first.
+    /// Adds a value and compares it with the baselines' medians. Pass the most comparable baseline first.
     pub(crate) fn add_beside(&mut self, name: &str, unit: &'static str, value: f64, peers: &[Peer<'_>]) {
         self.push(Figure::new(name, unit, value).beside(0.5, peers));
     }
 
-    /// Adds the median and the 99th percentile of milliseconds, beside those of peers, the closest first.
+    /// Adds the p50 and p99 of samples in milliseconds, compared with the baselines. Pass the most comparable
+    /// baseline first.
     pub(crate) fn add_spread(&mut self, name: &str, values: &[f64], peers: &[Peer<'_>]) {
         for (suffix, share) in [("p50", 0.5), ("p99", 0.99)] {
             self.push(Figure::of(&format!("{name}.{suffix}"), values, share, peers));
         }
     }
 
-    /// Adds the median of values that have no peer.
+    /// Adds the median of samples that have no baseline.
     pub(crate) fn add_median(&mut self, name: &str, unit: &'static str, values: &[f64]) {
         let figure = Figure::new(name, unit, median(values));
         self.push(Figure { runs: Some(values.len()), quantile: Some("median"), ..figure });
@@ -126,12 +127,12 @@ impl Report {
         self.0.push(figure);
     }
 
-    /// A figure that was added.
+    /// Looks up the value of a metric by name.
     pub(crate) fn value(&self, name: &str) -> Option<f64> {
         self.0.iter().find(|figure| figure.name == name).map(|figure| figure.value)
     }
 
-    /// Notes the bar of a figure that was added, and tells whether it is over it.
+    /// Records `most` as the threshold of an existing metric, and returns whether the metric exceeds it.
     pub(crate) fn exceeds(&mut self, name: &str, most: f64) -> bool {
         let figure = self.0.iter_mut().find(|figure| figure.name == name);
         figure.is_some_and(|figure| {
@@ -140,12 +141,12 @@ impl Report {
         })
     }
 
-    /// Prints the table and writes the file.
+    /// Prints the table and writes `target/bench/report.json`.
     pub(crate) fn write(&self) -> Result<()> {
         let mut table = Table::new();
         table
             .load_style(presets::UTF8_FULL_CONDENSED)
-            .set_header(["figure", "value", "unit", "which", "peers", "ratio", "bar"]);
+            .set_header(["metric", "value", "unit", "statistic", "baselines", "ratio", "threshold"]);
         for figure in &self.0 {
             table.add_row(figure.row());
         }
@@ -158,12 +159,11 @@ impl Report {
     }
 }
 
-/// The value that half of all don't exceed.
 pub(crate) fn median(values: &[f64]) -> f64 {
     percentile(values, 0.5)
 }
 
-/// What a percentile of so many values really is.
+/// Names the statistic that a percentile of `count` samples amounts to. With few samples, p99 is the maximum.
 fn quantile(count: usize, share: f64) -> &'static str {
     if share <= 0.5 {
         "median"
@@ -174,7 +174,7 @@ fn quantile(count: usize, share: f64) -> &'static str {
     }
 }
 
-/// The smallest value that at least this share of all values doesn't exceed.
+/// Returns the nearest-rank percentile, with `share` between 0 and 1.
 fn percentile(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -186,7 +186,7 @@ fn to_f64(count: usize) -> f64 {
     u32::try_from(count).map_or(f64::INFINITY, f64::from)
 }
 
-/// Microseconds as milliseconds.
+/// Converts microseconds to milliseconds.
 pub(crate) fn millis(us: u64) -> f64 {
     std::time::Duration::from_micros(us).as_secs_f64() * 1e3
 }
@@ -226,7 +226,7 @@ mod tests {
             "10.00",
             "ms",
             "median of 3",
-            "near 20.00 (1 of them)\nfar 40.00 (2 of them)",
+            "near 20.00 (n=1)\nfar 40.00 (n=2)",
             "0.50\n0.25",
             "",
         ];

@@ -1,4 +1,5 @@
-//! Clients that connect and hang up all the time, while the task they call moves there and back.
+//! Counts connection errors of clients that keep connecting and disconnecting while their server is migrated
+//! back and forth.
 
 use crate::migrations::Plan;
 use crate::report::Report;
@@ -8,11 +9,11 @@ use dray_e2e::manifest::load;
 use std::time::{Duration, Instant};
 
 const SIZE: Size = Size { schedulers: 3, nodes: 3 };
-/// Calls that are enough.
+/// Number of connections after which the benchmark stops.
 const CALLS: u64 = 10_000;
 const CLIENTS: usize = 16;
 
-/// Moves it until there were enough calls.
+/// Migrates the server until the clients have made enough connections or the time budget runs out.
 pub(crate) fn measure(plan: &Plan, report: &mut Report) -> Result<()> {
     let mut seen = (0.0, 0.0, 0.0);
     with("bench", SIZE, |cluster| {
@@ -29,11 +30,11 @@ pub(crate) fn measure(plan: &Plan, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Calls, errors and moves.
+/// Returns the number of connections, errors and migrations.
 fn called(cluster: &Cluster, budget: Duration) -> Result<(f64, f64, f64)> {
     let home = cluster.running("load-0")?.node;
     let mut others = cluster.node_names().into_iter().filter(|node| *node != home);
-    let (away, watcher) = (others.next().context("a second node")?, others.next().context("a third")?);
+    let (away, watcher) = (others.next().context("cluster needs a second node")?, others.next().context("cluster needs a third node")?);
     let dialling = cluster.dialling("load-0", &watcher, CLIENTS)?;
     let (mut moves, began) = (0_u32, Instant::now());
     while dialling.calls() < CALLS && began.elapsed() < budget {

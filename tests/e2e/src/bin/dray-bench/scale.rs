@@ -1,5 +1,6 @@
-//! How large a cluster three schedulers carry: hollow nodes with ten tasks each, on one machine. The schedulers can't tell them
-//! from others, so sessions, assignments, reports and the log are what they would be.
+//! Benchmarks how large a cluster three schedulers can handle, using hollow nodes with ten tasks each on one
+//! machine. The schedulers can't distinguish hollow nodes from real ones, so sessions, assignments, reports
+//! and the Raft log are realistic.
 
 use crate::etcd::Writes;
 use crate::report::{Report, median, millis};
@@ -11,22 +12,21 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Tasks for each node.
 const TASKS_PER_NODE: u32 = 10;
-/// Over how many workloads the tasks are spread.
+/// Number of workloads that the tasks are spread over.
 const WORKLOADS: u32 = 10;
-/// How many single changes are timed.
+/// Number of single-replica scale-ups to time.
 const CHANGES: u32 = 15;
-/// How long attaching, and placing, may take.
+/// Timeout for all nodes to attach, and for all tasks to be placed.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// A local cluster with hollow nodes. Dropping it removes it.
+/// A local cluster with hollow nodes, removed on drop.
 pub(crate) struct Hollow {
     dir: tempfile::TempDir,
     clusterctl: PathBuf,
 }
 
-/// Measures a cluster of so many nodes, beside what etcd needs for a write.
+/// Benchmarks a cluster of `nodes` hollow nodes, with etcd's writes as the baseline.
 pub(crate) fn measure(nodes: u32, etcd: &Writes, report: &mut Report) -> Result<()> {
     let began = Instant::now();
     let cluster = Hollow::new(nodes)?;
@@ -51,7 +51,7 @@ pub(crate) fn measure(nodes: u32, etcd: &Writes, report: &mut Report) -> Result<
     cluster.ctl(&["local", "kill", &leader.0])?;
     let took = cluster.change(CHANGES)?;
     report.add(&format!("scale.failover.{nodes}"), "ms", took);
-    // All nodes attach to the new leader meanwhile.
+    // This change overlaps with all nodes reattaching to the new leader.
     let took = cluster.change(CHANGES + 1)?;
     report.add(&format!("scale.after_failover.{nodes}"), "ms", took);
     Ok(())
@@ -63,7 +63,7 @@ impl Hollow {
         cluster.ctl(&["local", "up", "--nodes", "1", "--hollow", &nodes.to_string(), "--wait", "300s"])?;
         let image = dray_e2e::cluster::repository().join("target/images/busybox.tar");
         cluster.ctl(&["image", "import", &image.to_string_lossy()])?;
-        // The one that runs containers has nothing more to do here.
+        // Keep tasks off the only real node.
         cluster.ctl(&["cordon", "node-1"])?;
         wait_for("all nodes", || Ok(count(&cluster.get("nodes")?, |_| 1) > u64::from(nodes)))?;
         Ok(cluster)
@@ -92,34 +92,35 @@ impl Hollow {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()?;
-        child.stdin.take().context("apply takes no input")?.write_all(text.as_bytes())?;
-        ensure!(child.wait()?.success(), "apply failed");
+        child.stdin.take().context("stdin of clusterctl apply is not piped")?.write_all(text.as_bytes())?;
+        ensure!(child.wait()?.success(), "clusterctl apply failed");
         Ok(())
     }
 
-    /// Milliseconds from the command to the new task's running, the command's own start included.
+    /// Scales up by one replica and returns the milliseconds until the new task runs, including `clusterctl`
+    /// startup.
     fn change(&self, number: u32) -> Result<f64> {
         let began = Instant::now();
         self.ctl(&["scale", "probe", "--replicas", &(number + 2).to_string(), "--wait", "--timeout", "60s"])?;
         Ok(millis(u64::try_from(began.elapsed().as_micros())?))
     }
 
-    /// Name and process of the leader, and of a follower.
+    /// Returns the name and PID of the leader and of one follower.
     fn schedulers(&self) -> Result<((String, u64), (String, u64))> {
         Ok((self.member("health", "leader")?, self.member("health", "follower")?))
     }
 
-    /// The process of a daemon.
+    /// Returns the PID of the daemon `name`.
     pub(crate) fn pid(&self, name: &str) -> Result<u64> {
         Ok(self.member("name", name)?.1)
     }
 
-    /// Name and process of the first daemon of which this is so.
+    /// Returns the name and PID of the first daemon in `local status` whose `key` equals `value`.
     fn member(&self, key: &str, value: &str) -> Result<(String, u64)> {
         let status: Value = serde_json::from_slice(&self.ctl(&["local", "status", "-o", "json"])?)?;
         let mut members = status.as_array().or_else(|| status["items"].as_array()).into_iter().flatten();
         let found = members.find(|member| member[key] == value);
-        let found = found.with_context(|| format!("no daemon has the {key} {value}"))?;
+        let found = found.with_context(|| format!("no daemon found with {key}={value}"))?;
         let name = found["name"].as_str().unwrap_or_default().to_owned();
         Ok((name, found["pid"].as_u64().unwrap_or_default()))
     }
@@ -146,16 +147,16 @@ fn count(list: &Value, of: impl Fn(&Value) -> u64) -> u64 {
 fn wait_for(what: &str, is_there: impl Fn() -> Result<bool>) -> Result<()> {
     let began = Instant::now();
     while !is_there()? {
-        ensure!(began.elapsed() < PATIENCE, "waited in vain for {what}");
+        ensure!(began.elapsed() < PATIENCE, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(500));
     }
     Ok(())
 }
 
-/// The most memory that a process has had.
+/// Returns the peak resident set size of a process, in MiB.
 pub(crate) fn memory_mib(pid: u64) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kib =
         status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse().ok());
-    kib.map(|kib: f64| kib / 1024.0).context("a process without memory")
+    kib.map(|kib: f64| kib / 1024.0).context("VmHWM not found in the process status")
 }

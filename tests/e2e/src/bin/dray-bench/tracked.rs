@@ -1,5 +1,5 @@
-//! What it costs a program that its changes to memory are followed: one that does nothing but write, with and without a
-//! scan every 200 ms, in turns.
+//! Benchmarks the overhead of dirty-page tracking on a process that only writes memory, alternating between
+//! no tracking and a scan every 200 ms.
 
 use crate::report::Report;
 use anyhow::{Context, Result, ensure};
@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 const ROUNDS: u32 = 5;
 const ROUND: Duration = Duration::from_secs(1);
 const SCANS: Duration = Duration::from_millis(200);
-/// More than it can write: it never waits.
+/// Arguments for `dray-load`. The rate is higher than it can reach, so it never sleeps.
 const PROGRAM: [&str; 4] = ["--worker", "--mib=256", "--rate=3000", "--threads=1"];
 
-/// Measures it, where the kernel can follow changes.
+/// Measures the tracking overhead, if the kernel supports dirty-page tracking.
 pub(crate) fn measure(report: &mut Report) -> Result<()> {
     let engine = Engine::detect();
     if engine == Engine::None {
-        println!("this kernel can't follow changes of memory: nothing to measure");
+        println!("skipping: this kernel doesn't support dirty-page tracking");
         return Ok(());
     }
     let mut writer = Writer::start()?;
@@ -29,7 +29,7 @@ pub(crate) fn measure(report: &mut Report) -> Result<()> {
     for _ in 0..ROUNDS {
         alone.push(writer.speed(&mut || Ok(()))?);
         let mut tracker = Tracker::new(engine, Freezer::at(&writer.cgroup)?);
-        tracker.scan().context("the first scan")?;
+        tracker.scan().context("initial dirty-page scan failed")?;
         let mut scan = || {
             let began = Instant::now();
             tracker.scan()?;
@@ -46,7 +46,7 @@ pub(crate) fn measure(report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// A program that writes, in a cgroup of its own; both are gone when it is dropped.
+/// A process that writes memory, in its own cgroup. Both are removed on drop.
 struct Writer {
     cgroup: PathBuf,
     child: Child,
@@ -59,28 +59,28 @@ impl Writer {
         let hierarchies =
             ["/sys/fs/cgroup/freezer", "/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
         let top =
-            hierarchies.into_iter().find(|dir| dir.join("cgroup.procs").exists()).context("no cgroups")?;
+            hierarchies.into_iter().find(|dir| dir.join("cgroup.procs").exists()).context("no cgroup hierarchy found")?;
         let cgroup = top.join("dray-bench-tracked");
         std::fs::create_dir_all(&cgroup).with_context(|| cgroup.display().to_string())?;
         let mut command = Command::new(program("dray-load")?);
         let mut child = command.args(PROGRAM).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        std::fs::write(cgroup.join("cgroup.procs"), child.id().to_string()).context("enter the cgroup")?;
-        let commands = child.stdin.take().context("a pipe was asked for")?;
-        let answers = BufReader::new(child.stdout.take().context("a pipe was asked for")?);
+        std::fs::write(cgroup.join("cgroup.procs"), child.id().to_string()).context("failed to move the writer into its cgroup")?;
+        let commands = child.stdin.take().context("writer's stdin is not piped")?;
+        let answers = BufReader::new(child.stdout.take().context("writer's stdout is not piped")?);
         let mut writer = Writer { cgroup, child, commands, answers };
         writer.pages()?;
         Ok(writer)
     }
 
-    /// How many pages it has written.
+    /// Returns the number of pages written so far.
     fn pages(&mut self) -> Result<u32> {
         writeln!(self.commands, "writes")?;
         let mut line = String::new();
-        ensure!(self.answers.read_line(&mut line)? > 0, "the program has ended");
+        ensure!(self.answers.read_line(&mut line)? > 0, "writer process exited");
         line.trim().parse().with_context(|| line)
     }
 
-    /// Pages a second, while something is done every 200 ms.
+    /// Measures pages written per second, calling `meanwhile` every 200 ms.
     fn speed(&mut self, meanwhile: &mut dyn FnMut() -> Result<()>) -> Result<f64> {
         let (before, began) = (self.pages()?, Instant::now());
         while began.elapsed() < ROUND {
@@ -95,7 +95,7 @@ impl Drop for Writer {
     fn drop(&mut self) {
         let ended = self.child.kill().and_then(|()| self.child.wait());
         if let Err(error) = ended.map(drop).and_then(|()| std::fs::remove_dir(&self.cgroup)) {
-            eprintln!("end what was measured: {error}");
+            eprintln!("failed to clean up the writer process: {error}");
         }
     }
 }

@@ -1,14 +1,14 @@
-//! One program on the stage: its moves, and what its clients saw.
+//! The results of one demo scenario: an application's migrations and what its clients observed.
 
 use anyhow::{Result, ensure};
 use dray_e2e::client::{Tally, now_us};
 use dray_e2e::view::Migration;
 use std::time::Duration;
 
-/// The clients work so long before, between and after the moves.
+/// How long the clients run undisturbed before, between and after migrations.
 pub(crate) const UNDISTURBED: Duration = Duration::from_secs(2);
 
-/// One migration, and when it was asked for and over.
+/// A migration with the times at which it was requested and completed.
 pub(crate) struct Moved {
     pub(crate) migration: Migration,
     pub(crate) from_us: u64,
@@ -16,32 +16,32 @@ pub(crate) struct Moved {
 }
 
 impl Moved {
-    /// Moves something.
+    /// Runs `action`, which performs a migration, and records its start and end times.
     pub(crate) fn by(action: impl FnOnce() -> Result<Migration>) -> Result<Moved> {
         let from_us = now_us();
         Ok(Moved { migration: action()?, from_us, until_us: now_us() })
     }
 }
 
-/// What happened to one program.
+/// The results of the demo for one application.
 pub(crate) struct Act {
     pub(crate) moves: Vec<Moved>,
     pub(crate) tally: Tally,
-    /// Which program.
+    /// Display name of the application.
     pub(crate) program: &'static str,
-    /// What its clients counted, beside what it holds itself.
+    /// Text comparing the clients' count with the count stored in the application.
     pub(crate) counted: String,
-    /// What was done to it and what didn't happen, in sentences.
+    /// Sentences describing what the scenario demonstrated.
     pub(crate) shown: String,
 }
 
 impl Act {
-    /// The longest that a client waited for an answer during one move.
+    /// Returns the downtime of one migration: the longest that a client waited for a reply.
     pub(crate) fn longest_wait_us(&self, moved: &Moved) -> u64 {
         self.tally.longest_stall_us(moved.from_us, moved.until_us)
     }
 
-    /// The longest that a client waited outside of all moves.
+    /// Returns the highest client latency outside of all migrations.
     pub(crate) fn usual_wait_us(&self) -> u64 {
         let apart = |at_us: u64, took_us: u64| {
             self.moves.iter().all(|moved| at_us > moved.until_us || at_us + took_us < moved.from_us)
@@ -50,25 +50,25 @@ impl Act {
         outside.map(|stall| stall.took_us).max().unwrap_or(0)
     }
 
-    /// One line for below the table.
+    /// Formats the counts and errors as one line, printed below the table.
     pub(crate) fn counted(&self) -> String {
         format!("{}: {}; errors {}", self.program, self.counted, self.tally.errors.len())
     }
 
-    /// All of it in a few words.
+    /// Formats the scenario's bullet point for the closing summary.
     pub(crate) fn shown(&self) -> String {
         let longest = self.moves.iter().map(|moved| self.longest_wait_us(moved)).max().unwrap_or(0);
-        format!("- {}\n  The longest wait for an answer was {} ms.", self.shown, longest / 1000)
+        format!("- {}\n  The longest downtime seen by a client was {} ms.", self.shown, longest / 1000)
     }
 
-    /// Whether everything was as promised.
+    /// Checks that clients saw no errors, no write was lost, and every migration reported statistics.
     pub(crate) fn judge(&self) -> Result<()> {
         let Tally { requests, last, errors, .. } = &self.tally;
         let program = self.program;
-        ensure!(errors.is_empty(), "a client of {program} saw errors: {}", errors.join("; "));
-        ensure!(last == requests, "{requests} replies, but {program} counts {last}");
+        ensure!(errors.is_empty(), "a {program} client saw errors: {}", errors.join("; "));
+        ensure!(last == requests, "clients received {requests} replies, but the counter in {program} is {last}");
         for Moved { migration, .. } in &self.moves {
-            ensure!(migration.freeze_us > 0 && migration.bytes > 0, "{} has no figures", migration.name);
+            ensure!(migration.freeze_us > 0 && migration.bytes > 0, "migration {} reported no statistics", migration.name);
         }
         Ok(())
     }

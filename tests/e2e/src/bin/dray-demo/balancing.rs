@@ -1,4 +1,5 @@
-//! Three services share one small node. Their load rises, latency climbs, Dray migrates by itself, and latency falls.
+//! Load-balancing demo: three services share one small node. As their load rises, latency climbs until the
+//! balancer migrates tasks away.
 
 use crate::chart::{Timeline, svg};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -14,24 +15,25 @@ use std::time::{Duration, Instant};
 
 const SERVICES: [&str; 3] = ["cart", "search", "profile"];
 const NODE_CPU: &str = "400m";
-/// The CPU time of one request, and the time between two requests of a client before and after the load rises.
+/// CPU time per request. The next two constants are each client's request interval before and after the load
+/// rises.
 const REQUEST_CPU: Duration = Duration::from_millis(3);
 const CALM_PERIOD: Duration = Duration::from_millis(60);
 const BUSY_PERIOD: Duration = Duration::from_millis(13);
-/// When the load rises, and when the act ends, in seconds.
+/// Time at which the load rises, in seconds. The scenario ends at `END_S`.
 const RISE_S: f32 = 20.0;
 const END_S: f32 = 130.0;
 
-/// Returns what was shown, in sentences.
+/// Runs the scenario and returns its paragraph for the closing summary.
 pub(crate) fn perform(name: &str, say: &dyn Fn(&str)) -> Result<String> {
-    say(&format!("clusterctl local up --node-cpu {NODE_CPU}: 3 small nodes"));
+    say(&format!("clusterctl local up --node-cpu {NODE_CPU}: starting a cluster of 3 small nodes"));
     let mut shown = String::new();
     with_limits(name, Size { schedulers: 1, nodes: 3 }, (NODE_CPU, "512Mi"), |cluster| {
         let timeline = record(cluster, &start(cluster, say)?, say)?;
         shown = sum_up(&timeline)?;
         let file = repository().join("target/balancing.svg");
         std::fs::write(&file, svg(&timeline)).with_context(|| file.display().to_string())?;
-        say("the timeline is in target/balancing.svg");
+        say("wrote a chart of CPU usage and latency to target/balancing.svg");
         Ok(())
     })?;
     Ok(shown)
@@ -49,11 +51,11 @@ fn start(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
         let netns = cluster.netns("node-3")?;
         std::thread::spawn(move || connected(Some(&netns), address))
             .join()
-            .map_err(|_| anyhow!("a client panicked"))?
+            .map_err(|_| anyhow!("client thread panicked"))?
     };
     let streams = SERVICES.iter().map(connect).collect();
     others("uncordon")?;
-    say(&format!("{} run on node-1, each with a client on one connection", SERVICES.join(", ")));
+    say(&format!("services {} are running on node-1, each with a client on one TCP connection", SERVICES.join(", ")));
     streams
 }
 
@@ -66,21 +68,21 @@ fn record(cluster: &Cluster, streams: &[TcpStream], say: &dyn Fn(&str)) -> Resul
         watch(cluster, began, &mut timeline, say)?;
         for client in clients {
             timeline.latencies.extend(
-                client.join().map_err(|_| anyhow!("a client panicked"))?.context("a client saw an error")?,
+                client.join().map_err(|_| anyhow!("client thread panicked"))?.context("client request failed")?,
             );
         }
         Ok(timeline)
     })
 }
 
-/// Notes the load and the migrations until the act ends.
+/// Records node CPU usage and completed migrations until the scenario ends.
 fn watch(cluster: &Cluster, began: Instant, timeline: &mut Timeline, say: &dyn Fn(&str)) -> Result<()> {
     let mut has_risen = false;
     while began.elapsed().as_secs_f32() < END_S {
         sleep(Duration::from_secs(2));
         let at_s = began.elapsed().as_secs_f32();
         if at_s >= RISE_S && !std::mem::replace(&mut has_risen, true) {
-            say("the clients send almost five times as many requests");
+            say("load rises: the clients now send almost 5x as many requests");
         }
         let nodes: Value = serde_json::from_str(&cluster.ctl(&["top", "nodes", "-o", "json"])?)?;
         let percent = |node: &Value| {
@@ -93,7 +95,7 @@ fn watch(cluster: &Cluster, began: Instant, timeline: &mut Timeline, say: &dyn F
         {
             let what = format!("{} to {}", migration.task, migration.target);
             say(&format!(
-                "Dray migrated {what} (frozen for {} ms). {}",
+                "the load balancer live-migrated {what} (frozen for {} ms). Reason: {}",
                 migration.freeze_us / 1000,
                 migration.reason
             ));
@@ -103,7 +105,7 @@ fn watch(cluster: &Cluster, began: Instant, timeline: &mut Timeline, say: &dyn F
     Ok(())
 }
 
-/// One request: Redis computes for a while, and counts.
+/// Sends one request that makes Redis burn CPU and increment a counter. Returns the counter and the latency.
 fn request(mut stream: &TcpStream, loops: u64) -> Result<(u64, Duration)> {
     let (script, began) =
         (format!("local x=0 for i=1,{loops} do x=x+i end return redis.call('incr','n')"), Instant::now());
@@ -112,7 +114,7 @@ fn request(mut stream: &TcpStream, loops: u64) -> Result<(u64, Duration)> {
     Ok((read_integer(&mut BufReader::new(stream))?, began.elapsed()))
 }
 
-/// How many loops take [`REQUEST_CPU`] on this machine.
+/// Returns the number of script iterations that take [`REQUEST_CPU`] on this machine.
 fn calibrate(stream: &TcpStream) -> Result<u64> {
     const LOOPS: u64 = 300_000;
     let timed =
@@ -122,7 +124,7 @@ fn calibrate(stream: &TcpStream) -> Result<u64> {
     Ok(u64::try_from(u128::from(LOOPS) * REQUEST_CPU.as_micros() / times[3].as_micros().max(1))?)
 }
 
-/// Sends requests at a fixed pace. Returns when each was sent, in seconds, and how long it took, in milliseconds.
+/// Sends requests at a fixed rate. Returns each request's send time in seconds and latency in milliseconds.
 fn work(stream: &TcpStream, loops: u64, began: Instant) -> Result<Vec<(f32, f32)>> {
     let (mut latencies, mut last, mut due) = (Vec::new(), None, began);
     while began.elapsed().as_secs_f32() < END_S {
@@ -130,10 +132,10 @@ fn work(stream: &TcpStream, loops: u64, began: Instant) -> Result<Vec<(f32, f32)
         let (count, took) = request(stream, loops)?;
         ensure!(
             last.replace(count).is_none_or(|last| count == last + 1),
-            "a count was lost or repeated before {count}"
+            "an increment was lost or duplicated before counter value {count}"
         );
         latencies.push((at_s, took.as_secs_f32() * 1000.0));
-        // A client that has fallen behind catches up, but with no more than a few requests.
+        // A client that has fallen behind catches up, but only by a few requests.
         due = (due + if at_s < RISE_S { CALM_PERIOD } else { BUSY_PERIOD })
             .max(Instant::now() - 10 * BUSY_PERIOD);
         sleep(due.saturating_duration_since(Instant::now()));
@@ -142,10 +144,10 @@ fn work(stream: &TcpStream, loops: u64, began: Instant) -> Result<Vec<(f32, f32)
 }
 
 fn sum_up(timeline: &Timeline) -> Result<String> {
-    let first_s = timeline.migrations.first().context("the balancer migrated nothing")?.0;
+    let first_s = timeline.migrations.first().context("the load balancer did not migrate any task")?.0;
     let phases: [(&str, Range<f32>); 3] =
-        [("calm", 5.0..RISE_S), ("overloaded", RISE_S..first_s - 3.0), ("balanced", END_S - 10.0..END_S)];
-    println!("\n{:<12}{:>8}{:>8}{:>8}{:>14}", "", "node-1", "node-2", "node-3", "p99 latency");
+        [("normal", 5.0..RISE_S), ("overloaded", RISE_S..first_s - 3.0), ("balanced", END_S - 10.0..END_S)];
+    println!("\n{:<12}{:>8}{:>8}{:>8}{:>14}", "CPU usage", "node-1", "node-2", "node-3", "p99 latency");
     for (name, period) in &phases {
         let load = timeline.loads.iter().rfind(|(at_s, _)| period.contains(at_s)).map(|(_, load)| load);
         let cells: String = load.into_iter().flatten().map(|percent| format!("{percent:>7}%")).collect();
@@ -154,8 +156,7 @@ fn sum_up(timeline: &Timeline) -> Result<String> {
     println!();
     let [_, before, after] = phases.map(|(_, period)| timeline.p99_ms(&period));
     Ok(format!(
-        "- Three services overloaded their node. {:.0} s later Dray began to migrate them by itself, and p99 latency went
-  from {before:.0} ms to {after:.0} ms. None of {} requests failed, and no connection was made again.",
+        "- Load balancing: three services overloaded their node. {:.0} s later Dray started live-migrating them automatically,\n  and p99 latency went from {before:.0} ms to {after:.0} ms. All {} requests succeeded, and no client had to reconnect.",
         first_s - RISE_S,
         timeline.latencies.len()
     ))

@@ -1,8 +1,9 @@
-//! Draws the first act as an SVG: CPU per node above, p99 latency below, and a line for each migration.
+//! Renders the load-balancing demo as an SVG chart: CPU usage per node on top, p99 latency below, and a
+//! marker for each migration.
 
 use std::ops::Range;
 
-/// What the first act has measured. Times are seconds since its start.
+/// Measurements of the load-balancing demo. Times are in seconds since its start.
 #[derive(Debug, Default)]
 pub(crate) struct Timeline {
     pub(crate) rise_s: f32,
@@ -11,7 +12,7 @@ pub(crate) struct Timeline {
     pub(crate) latencies: Vec<(f32, f32)>,
     /// Each node's CPU usage, in percent.
     pub(crate) loads: Vec<(f32, Vec<u64>)>,
-    /// What has migrated where.
+    /// Time and label of each migration.
     pub(crate) migrations: Vec<(f32, String)>,
 }
 
@@ -26,7 +27,7 @@ impl Timeline {
 
 const COLORS: [&str; 3] = ["#d55e00", "#0072b2", "#009e73"];
 const PANEL_HEIGHT: f32 = 120.0;
-/// The latency curve has one point for so many seconds.
+/// Width of each bucket of the latency curve, in seconds.
 const BUCKET_S: f32 = 5.0;
 
 pub(crate) fn svg(timeline: &Timeline) -> String {

@@ -1,5 +1,6 @@
-//! The main job from start to end. First the balancer relieves a hot node by itself. Then Redis moves there and back under a client on one connection, and the
-//! leader dies in between; PostgreSQL is drained off a node and back under pgbench.
+//! End-to-end demo in three scenarios. First, the load balancer relieves an overloaded node. Second, Redis is
+//! migrated to another node and back under a single-connection client, with the Raft leader killed in
+//! between. Third, PostgreSQL is drained off a node and back under pgbench.
 
 mod act;
 mod balancing;
@@ -22,7 +23,7 @@ fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("\nThe demo failed: {error:#}");
+            eprintln!("\ndemo failed: {error:#}");
             ExitCode::FAILURE
         }
     }
@@ -33,22 +34,22 @@ fn run() -> Result<()> {
     let began = Instant::now();
     let say = |text: &str| println!("[{:5.1} s] {text}", began.elapsed().as_secs_f32());
     let balanced = balancing::perform(NAME, &say)?;
-    say("clusterctl local up: 3 schedulers, 3 nodes");
+    say("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
     let mut acts = Vec::new();
     with(NAME, SIZE, |cluster| {
         acts = show(cluster, &say)?;
         Ok(())
     })?;
-    say("cleaned up: no process, namespace, mount, cgroup, link or address is left");
-    println!("\nWhat was shown, and checked:\n{balanced}");
+    say("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are left behind");
+    println!("\nSummary (all checks passed):\n{balanced}");
     acts.iter().for_each(|act| println!("{}", act.shown()));
     Ok(())
 }
 
-/// The whole story.
+/// Runs the Redis and PostgreSQL scenarios, prints their statistics and verifies the results.
 fn show(cluster: &mut Cluster, say: &dyn Fn(&str)) -> Result<Vec<Act>> {
     let first = redis::perform(cluster, say)?;
-    cluster.up().context("start the killed scheduler again")?;
+    cluster.up().context("failed to restart the killed scheduler")?;
     let second = database::perform(cluster, say)?;
     let acts = vec![first, second];
     println!("\n{}", table::of(&acts));

@@ -1,4 +1,5 @@
-//! Redis with a client that counts over one connection: there, a dead leader, and back.
+//! Redis demo: while a client increments a counter over one connection, Redis is migrated, the Raft leader is
+//! killed, and Redis is migrated back.
 
 use crate::act::{Act, Moved, UNDISTURBED};
 use anyhow::{Context, Result};
@@ -27,14 +28,15 @@ pub(crate) fn perform(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<Act> {
     cluster.ctl(&["delete", "workload", "redis"])?;
     Ok(Act {
         program: "Redis",
-        counted: format!("{} requests over 1 connection; its counter says {}", tally.requests, tally.last),
+        counted: format!("{} increments over 1 connection; the counter is {}", tally.requests, tally.last),
         shown: shown(&killed),
         moves,
         tally,
     })
 }
 
-/// Redis runs and a client on a third node counts. Gives the client, Redis' node and the one to move it to.
+/// Starts Redis, and a counter client on a third node. Returns the client, Redis's node and the migration
+/// target.
 fn start(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<(Counting, String, String)> {
     say("clusterctl image import redis.tar");
     cluster.import("redis")?;
@@ -43,10 +45,10 @@ fn start(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<(Counting, String, Str
     cluster.ctl(&["apply", "--no-wait", "-f", &manifest.to_string_lossy()])?;
     let task = cluster.running(TASK)?;
     let mut others = cluster.node_names().into_iter().filter(|node| *node != task.node);
-    let (away, watcher) = (others.next().context("a second node")?, others.next().context("a third node")?);
+    let (away, watcher) = (others.next().context("cluster needs a second node")?, others.next().context("cluster needs a third node")?);
     let client = cluster.count(TASK, &watcher)?;
     say(&format!(
-        "{TASK} runs on {} as {}; a client on {watcher} counts over one connection",
+        "{TASK} is running on {} with IP {}; a client on {watcher} increments a counter over one TCP connection",
         task.node, task.ip
     ));
     Ok((client, task.node, away))
@@ -57,20 +59,19 @@ fn migrate(cluster: &Cluster, target: &str, say: &dyn Fn(&str)) -> Result<Moved>
     Moved::by(|| cluster.moved(TASK, target))
 }
 
-/// Gives the one that was killed.
+/// Kills the Raft leader, waits for a new one, and returns the name of the killed scheduler.
 fn kill_the_leader(cluster: &Cluster, say: &dyn Fn(&str)) -> Result<String> {
     let leader = cluster.leader()?;
     let killed = Instant::now();
     cluster.kill(&leader)?;
     let next = cluster.leader_after(&leader)?;
     let took = killed.elapsed().as_secs_f32();
-    say(&format!("kill -9 {leader}, which led; {next} leads after {took:.1} s"));
+    say(&format!("kill -9 {leader} (the Raft leader); {next} was elected leader after {took:.1} s"));
     Ok(leader)
 }
 
 fn shown(killed: &str) -> String {
     format!(
-        "Redis moved to another node and back while a client counted over one TCP connection. In between
-  {killed}, which led, was killed. No count was lost or repeated, and the connection was never made again."
+        "Live migration: Redis migrated to another node and back while a client incremented a counter over one TCP\n  connection. In between, the Raft leader ({killed}) was killed. No increment was lost or duplicated, and the\n  client never had to reconnect."
     )
 }

@@ -1,4 +1,4 @@
-//! A column per migration: how long each phase took, and its figures.
+//! The demo's results table: one column per migration, with phase durations and statistics.
 
 use crate::act::{Act, Moved};
 use comfy_table::{Table, presets};
@@ -6,11 +6,11 @@ use dray_e2e::view::Migration;
 
 const PHASES: [&str; 6] = ["reserved", "prepared", "frozen", "committed", "resumed", "cleaned"];
 
-/// What most of a freeze goes to.
+/// The steps that account for most of the freeze time, as (row label, step name).
 const STEPS: [(&str, &str); 3] =
-    [("of it: dump", "dump"), ("of it: transfer", "transfer"), ("of it: restore", "restore processes")];
+    [("  dump processes", "dump"), ("  transfer state", "transfer"), ("  restore processes", "restore processes")];
 
-/// All moves of all programs.
+/// Builds the table from the migrations of all scenarios.
 pub(crate) fn of(acts: &[Act]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
@@ -25,19 +25,19 @@ pub(crate) fn of(acts: &[Act]) -> Table {
         let took = |m: &Migration| between(m, pair[0], pair[1]).unwrap_or_else(|| "-".into());
         table.add_row(figure(&format!("{} → {}", pair[0], pair[1]), &took));
     }
-    table.add_row(figure("freeze", &|m| millis(m.freeze_us)));
+    table.add_row(figure("freeze time", &|m| millis(m.freeze_us)));
     for (name, step) in STEPS {
         table.add_row(figure(name, &|m| took(m, step)));
     }
-    table.add_row(row("longest wait of a client", &|act, moved| wait(act.longest_wait_us(moved))));
-    table.add_row(row("longest when nothing moves", &|act, _| wait(act.usual_wait_us())));
-    table.add_row(figure("memory", &|m| mebibytes(m.memory_bytes)));
-    table.add_row(figure("bytes moved", &|m| mebibytes(m.bytes)));
-    table.add_row(figure("of them during the freeze", &|m| mebibytes(m.frozen_bytes)));
+    table.add_row(row("downtime seen by clients", &|act, moved| wait(act.longest_wait_us(moved))));
+    table.add_row(row("max latency outside migrations", &|act, _| wait(act.usual_wait_us())));
+    table.add_row(figure("memory size", &|m| mebibytes(m.memory_bytes)));
+    table.add_row(figure("data transferred", &|m| mebibytes(m.bytes)));
+    table.add_row(figure("  while frozen", &|m| mebibytes(m.frozen_bytes)));
     table
 }
 
-/// From the entry into one phase to the entry into another.
+/// Formats the time from entering phase `from` to entering phase `until`.
 fn between(migration: &Migration, from: &str, until: &str) -> Option<String> {
     let at = |phase: &str| {
         let entered = migration.history.iter().find(|time| time.phase == phase)?;
@@ -47,13 +47,13 @@ fn between(migration: &Migration, from: &str, until: &str) -> Option<String> {
     Some(format!("{} ms", took.as_millis()))
 }
 
-/// How long a measured step took.
+/// Formats the duration of the migration step named `step`.
 fn took(migration: &Migration, step: &str) -> String {
     let found = migration.steps.iter().find(|measured| measured.name == step);
     found.map_or_else(|| "-".into(), |step| millis(step.took_us))
 }
 
-/// Short waits are not kept.
+/// Formats a client latency. Zero means below 5 ms, because shorter latencies aren't recorded.
 fn wait(us: u64) -> String {
     if us == 0 { "< 5 ms".into() } else { millis(us) }
 }

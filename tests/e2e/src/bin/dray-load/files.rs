@@ -1,4 +1,5 @@
-//! Files that are mapped, deleted, or rewritten all the time.
+//! File state under test: memory-mapped files, an unlinked open file, and files that are continuously
+//! rewritten.
 
 use crate::{Checked, locked, sys};
 use anyhow::{Context, Result, ensure};
@@ -13,10 +14,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const MAPPED_WORDS: usize = 256 * 1024;
-/// What is locked of a mapped file.
+/// The byte-range lock held on each mapped file.
 #[expect(
     clippy::cast_possible_truncation,
-    reason = "both are small numbers, and the C structure has them as short"
+    reason = "both constants are small, and the C struct stores them as short"
 )]
 const LOCKED: libc::flock = libc::flock {
     l_type: libc::F_WRLCK as i16,
@@ -28,7 +29,7 @@ const LOCKED: libc::flock = libc::flock {
 const DELETED_BYTES: usize = 1 << 20;
 const FILES: usize = 64;
 
-/// A file that is mapped shared and writable, and locked in part, as SQLite does it.
+/// A file with a shared writable mapping and a byte-range lock, as SQLite uses.
 pub(crate) struct Mapped {
     file: File,
     words: &'static [AtomicU64],
@@ -41,7 +42,7 @@ impl Mapped {
         let file = file.with_context(|| path.display().to_string())?;
         file.set_len((MAPPED_WORDS * 8) as u64)?;
         let words = sys::map_shared(&file, MAPPED_WORDS)?;
-        fcntl(&file, FcntlArg::F_SETLK(&LOCKED)).context("lock")?;
+        fcntl(&file, FcntlArg::F_SETLK(&LOCKED)).context("failed to lock the mapped file")?;
         let mut mapped = Mapped { file, words, round: 0 };
         mapped.fill();
         Ok(mapped)
@@ -54,7 +55,7 @@ impl Mapped {
         }
     }
 
-    /// Whether the kernel says that the file is locked through our descriptor (proc_pid_fdinfo(5)).
+    /// Returns whether proc_pid_fdinfo(5) lists the lock for this file descriptor.
     fn is_locked(&self) -> Result<bool> {
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.file.as_raw_fd()))?;
         Ok(info.lines().any(|line| line.starts_with("lock:") && line.ends_with(" 120 127")))
@@ -68,14 +69,14 @@ impl Checked for Mapped {
 
     fn check(&mut self) -> Result<()> {
         let right = |(word, value): (&AtomicU64, u64)| word.load(Ordering::Relaxed) == value;
-        ensure!(self.words.iter().zip(self.round..).all(right), "not as in round {}", self.round);
-        ensure!(self.is_locked()?, "its lock is gone");
+        ensure!(self.words.iter().zip(self.round..).all(right), "contents differ from those written in round {}", self.round);
+        ensure!(self.is_locked()?, "file lock was lost");
         self.fill();
         Ok(())
     }
 }
 
-/// A file that is open and has no name.
+/// A file that is open but unlinked.
 pub(crate) struct Deleted {
     file: File,
     round: u8,
@@ -99,13 +100,13 @@ impl Checked for Deleted {
     fn check(&mut self) -> Result<()> {
         let mut bytes = vec![0; DELETED_BYTES];
         self.file.read_exact_at(&mut bytes, 0)?;
-        ensure!(bytes.iter().all(|byte| *byte == self.round), "not as in round {}", self.round);
+        ensure!(bytes.iter().all(|byte| *byte == self.round), "contents differ from those written in round {}", self.round);
         self.round = self.round.wrapping_add(1);
         Ok(self.file.write_all_at(&vec![self.round; DELETED_BYTES], 0)?)
     }
 }
 
-/// A directory in which files are rewritten, appended to, replaced and deleted in turns.
+/// A directory whose files are in turn replaced by rename, overwritten in place, and deleted and recreated.
 #[derive(Clone)]
 pub(crate) struct Rewritten {
     dir: PathBuf,
@@ -114,7 +115,7 @@ pub(crate) struct Rewritten {
 }
 
 impl Rewritten {
-    /// All files are there when it returns; from then on they change.
+    /// Creates all files, then starts a thread that keeps rewriting them.
     pub(crate) fn begin(dir: &Path, file_bytes: usize) -> Result<Rewritten> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         let rounds = Arc::new(Mutex::new(vec![0; FILES]));
@@ -130,7 +131,8 @@ impl Rewritten {
         Ok(rewritten)
     }
 
-    /// Tried until it succeeds: the disk may be full for a while. Whoever checks waits as long.
+    /// Rewrites one file, retrying until it succeeds because the disk may be temporarily full. Checks block
+    /// meanwhile.
     fn rewrite(&self, number: usize) {
         let mut rounds = locked(&self.rounds);
         rounds[number] += 1;
@@ -141,7 +143,8 @@ impl Rewritten {
     }
 }
 
-/// One round: a new file over the old one, the old one written in place, or away and written anew.
+/// Rewrites a file in one of three ways, depending on `round`: rename over it, overwrite it in place, or
+/// delete and recreate it.
 fn rewrite(dir: &Path, number: usize, content: &[u8], round: u64) -> Result<()> {
     let (path, draft) = (dir.join(number.to_string()), dir.join("draft"));
     match round % 3 {
@@ -158,9 +161,9 @@ fn rewrite(dir: &Path, number: usize, content: &[u8], round: u64) -> Result<()> 
     Ok(())
 }
 
-/// No two are alike, and none gets smaller by compression.
+/// Generates incompressible content that is unique to the file and round.
 fn content(number: usize, round: u64, bytes: usize) -> Vec<u8> {
-    // xorshift64 (Marsaglia 2003): any state but zero.
+    // xorshift64 (Marsaglia 2003). The state must not be zero.
     let mut state = (number as u64 + 1) << 32 | round;
     let mut content = Vec::with_capacity(bytes + 8);
     while content.len() < bytes {
@@ -185,12 +188,12 @@ impl Checked for Rewritten {
             let found = fs::read(&path).with_context(|| path.display().to_string())?;
             ensure!(
                 found == content(number, *round, self.file_bytes),
-                "{} isn't of round {round}",
+                "contents of {} differ from those written in round {round}",
                 path.display()
             );
         }
         let names = fs::read_dir(&self.dir)?.count();
-        ensure!(names == FILES, "{names} files instead of {FILES}");
+        ensure!(names == FILES, "found {names} files, expected {FILES}");
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
-//! A program to be moved: it changes its memory and files all the time, holds sockets of every kind, and knows at any
-//! moment what each byte of it must be. A client asks it over TCP (see `serve`).
+//! A self-checking workload for migration tests. It continuously changes its memory and files, holds many
+//! kinds of sockets, and always knows the expected value of every byte. Clients request checks over TCP (see
+//! `serve`).
 
 mod files;
 mod memory;
@@ -14,44 +15,44 @@ use serve::Load;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Changes memory and files, holds sockets, and checks them all when asked to on port 6379
+/// Continuously change memory and files, hold sockets, and verify them on request (port 6379)
 #[derive(Debug, Clone, Parser)]
 struct Arguments {
-    /// Memory of each process
+    /// Memory per process, in MiB
     #[arg(long, default_value_t = 16)]
     mib: usize,
-    /// How much of it is changed over and over; all of it if 0
+    /// MiB of memory that is repeatedly rewritten; 0 means all of it
     #[arg(long, default_value_t = 0)]
     hot_mib: usize,
-    /// How fast, in 10^6 bytes per second and process
+    /// Write rate per process, in 10^6 bytes per second
     #[arg(long, default_value_t = 0)]
     rate: u64,
-    /// Threads that change it
+    /// Number of writer threads per process
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// Processes, each with all of this
+    /// Number of processes, each with the same memory settings
     #[arg(long, default_value_t = 1)]
     processes: usize,
-    /// A directory in which it rewrites files all the time
+    /// Directory in which to continuously rewrite files
     #[arg(long)]
     files: Option<PathBuf>,
-    /// How long each of the 64 files is
+    /// Size of each of the 64 files, in KiB
     #[arg(long, default_value_t = 64)]
     file_kib: usize,
-    /// Also holds a mapped file, shared memory, a deleted file, and sockets
+    /// Also hold a mapped file, shared memory, a deleted file, and sockets
     #[arg(long)]
     everything: bool,
-    /// Takes commands on standard input instead of a port
+    /// Read commands from stdin instead of a TCP port
     #[arg(long, hide = true)]
     worker: bool,
 }
 
-/// Something that must be as it was left.
+/// Process state that can verify that it is intact.
 trait Checked: Send {
-    /// For errors.
+    /// Returns the name used in error messages.
     fn name(&self) -> &'static str;
 
-    /// Looks at all of it, and may change it for the next time.
+    /// Verifies the state, and may change it for the next check.
     fn check(&mut self) -> Result<()>;
 }
 
@@ -76,11 +77,11 @@ fn begin(arguments: &Arguments) -> Result<Load> {
         sockets::echo_datagrams()?;
     }
     let workers = (1..arguments.processes).map(|_| workers::Worker::begin(arguments));
-    let workers = workers.collect::<Result<_>>().context("start a worker")?;
+    let workers = workers.collect::<Result<_>>().context("failed to start a worker process")?;
     Ok(Load::new(memory, things, workers))
 }
 
-/// A thread that panicked has left its trace; what it held is still to be looked at.
+/// Locks a mutex, ignoring poisoning: the panic has already been printed, and the data still needs checking.
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

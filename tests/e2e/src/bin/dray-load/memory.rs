@@ -1,8 +1,8 @@
-//! Memory that is changed all the time, and of which every word is known.
+//! Memory that is continuously rewritten and whose expected contents are always known.
 //!
-//! Each page tells its number and its generation, and the rest of it follows from these two. The generations are also
-//! in a table elsewhere: a page that is older than the table, or of another place, is found. What has been given back
-//! to the kernel must be zero when it is had again.
+//! Each page stores its number and generation, and the rest of the page is derived from those two. A separate
+//! table also records the generations, which detects stale or misplaced pages. Memory that was returned to
+//! the kernel must read as zero afterwards.
 
 use crate::sys::Block;
 use crate::{Arguments, Checked, locked};
@@ -14,20 +14,20 @@ use std::time::{Duration, Instant};
 const WORDS: usize = 512;
 const PAGES_PER_MIB: usize = 256;
 const PAGE_BYTES: u64 = 4096;
-/// Between two bursts of writing.
+/// Interval between bursts of writes.
 const TICK: Duration = Duration::from_millis(2);
-/// What a frozen program missed isn't made up for beyond this.
+/// Maximum amount of lost time that a writer makes up for after a freeze.
 const CATCH_UP: Duration = Duration::from_millis(20);
-/// Memory that is allocated, filled and freed: blocks of so many words, so many at a time.
+/// Size in words of each block that is allocated, filled and freed. `BLOCKS` of them exist at a time.
 const BLOCK_WORDS: usize = 32 * 1024;
 const BLOCKS: usize = 8;
 const CHURN: Duration = Duration::from_millis(20);
 
-/// All memory of one process.
+/// The test memory of one process.
 #[derive(Clone)]
 pub(crate) struct Memory(Arc<Vec<Mutex<Slice>>>);
 
-/// What one thread changes.
+/// The part of the memory that one thread writes.
 struct Slice {
     pages: Vec<[u64; WORDS]>,
     generations: Vec<u64>,
@@ -35,7 +35,7 @@ struct Slice {
     writes: u64,
 }
 
-/// Fills it, and starts the threads that change it.
+/// Fills the memory and starts the writer threads.
 pub(crate) fn begin(arguments: &Arguments) -> Memory {
     let threads = arguments.threads.max(1);
     let pages = arguments.mib * PAGES_PER_MIB / threads;
@@ -51,7 +51,7 @@ pub(crate) fn begin(arguments: &Arguments) -> Memory {
 }
 
 impl Memory {
-    /// How many pages have been written since the start.
+    /// Returns the number of page writes since startup.
     pub(crate) fn writes(&self) -> u64 {
         self.0.iter().map(|slice| locked(slice).writes).sum()
     }
@@ -67,7 +67,7 @@ impl Checked for Memory {
     }
 }
 
-/// Of a slice that is shared with those who look at it.
+/// The writer loop, for a slice that is shared with the checker behind a mutex.
 trait Changing {
     fn keep_changing(&self, rate: u64);
 }
@@ -94,7 +94,7 @@ impl Slice {
         Slice { generations: vec![0; pages.len()], hot: hot.min(pages.len()), pages, writes: 0 }
     }
 
-    /// Writes the next pages, in turns.
+    /// Rewrites the next `pages` hot pages, round-robin.
     fn change(&mut self, pages: u64) {
         for _ in 0..pages {
             let number = usize::try_from(self.writes).unwrap_or(0) % self.hot;
@@ -108,16 +108,16 @@ impl Slice {
         for (number, (found, generation)) in self.pages.iter().zip(&self.generations).enumerate() {
             if *found != page(number, *generation) {
                 let (at, was) = (found[0], found[1]);
-                anyhow::bail!("page {number} should have generation {generation}; it is page {at} of {was}");
+                anyhow::bail!("expected page {number} at generation {generation}, found page {at} at generation {was}");
             }
         }
         let sum: u64 = self.generations.iter().sum();
-        ensure!(sum == self.writes, "{sum} generations, but {} writes", self.writes);
+        ensure!(sum == self.writes, "page generations add up to {sum}, but {} writes were made", self.writes);
         Ok(())
     }
 }
 
-/// What a page must be.
+/// Returns the expected contents of a page at a generation.
 fn page(number: usize, generation: u64) -> [u64; WORDS] {
     let mut words = [0; WORDS];
     let mut state = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ generation.wrapping_add(1);
@@ -129,12 +129,12 @@ fn page(number: usize, generation: u64) -> [u64; WORDS] {
     words
 }
 
-/// Memory that comes from the kernel and goes back to it.
+/// Memory blocks that are continuously mapped, discarded and unmapped.
 pub(crate) struct Churn(Arc<Mutex<Blocks>>);
 
 #[derive(Default)]
 struct Blocks {
-    /// What each is full of.
+    /// Each block with the value that it is filled with.
     blocks: VecDeque<(u64, Block)>,
     made: u64,
     wrong: Option<String>,
@@ -159,10 +159,10 @@ impl Churn {
 }
 
 impl Blocks {
-    /// One more block; another is emptied, the oldest goes back.
+    /// Allocates a block, discards the contents of another, and unmaps the oldest.
     fn next(&mut self) -> Result<()> {
         let mut block = Block::new(BLOCK_WORDS)?;
-        ensure!(block.words().iter().all(|word| *word == 0), "a new block isn't zero");
+        ensure!(block.words().iter().all(|word| *word == 0), "newly mapped block is not zeroed");
         self.made += 1;
         block.words().fill(self.made);
         self.blocks.push_back((self.made, block));
@@ -189,8 +189,8 @@ impl Checked for Churn {
         }
         for (full_of, block) in &mut all.blocks {
             let differs = block.words().iter().find(|word| *word != full_of);
-            ensure!(differs.is_none(), "a block of {full_of} has {differs:?} in it");
-            ensure!(block.is_guarded()?, "the guard page behind a block of {full_of} can be read");
+            ensure!(differs.is_none(), "block filled with {full_of} contains {differs:?}");
+            ensure!(block.is_guarded()?, "guard page after the block filled with {full_of} is readable");
         }
         Ok(())
     }

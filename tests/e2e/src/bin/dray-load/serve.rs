@@ -1,13 +1,13 @@
-//! What a client can ask for: one line, answered by one line.
+//! The control protocol of `dray-load`: one line per request, one line per response.
 //!
 //! ```text
-//! check        ok, or bad: WHAT        everything is as it was left
-//! writes       N                       pages written since the start, in all processes
-//! accept       N                       accepts what waits on port 7002, which is otherwise not served
-//! talk ADDRESS ok                      begins a conversation with another of these programs
+//! check        ok, or bad: ERROR       verifies all state
+//! writes       N                       pages written since startup, in all processes
+//! accept       N                       accepts the backlog of port 7002, which is otherwise not served
+//! talk ADDRESS ok                      starts a TCP echo stream with another dray-load
 //! ```
 //!
-//! It also counts as Redis does (`INCR`), so that the same client can measure how long it stood still.
+//! The server also implements Redis's `INCR`, so that the Redis test client can measure its downtime.
 
 use crate::memory::Memory;
 use crate::sockets::{Conversation, ECHO_LINES, echo_lines};
@@ -19,14 +19,14 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// As Redis: clients of both versions of IP.
+/// The control port. Like Redis, it accepts both IPv4 and IPv6 clients.
 const PORT: u16 = 6379;
-/// Where connections wait until they are asked for.
+/// Port whose connections stay in the listen backlog until an `accept` command.
 const UNSERVED: u16 = 7002;
-/// Lines that follow the first one of an `INCR`.
+/// Number of lines that follow the first line of an `INCR` request.
 const REST_OF_INCR: usize = 4;
 
-/// Everything there is.
+/// The complete state of the workload.
 pub(crate) struct Load {
     memory: Memory,
     things: Mutex<Vec<Box<dyn Checked>>>,
@@ -56,7 +56,7 @@ impl Load {
             ("writes", "") => self.writes().map(|writes| writes.to_string()),
             ("accept", "") => self.accept().map(|count| count.to_string()),
             ("talk", address) => self.talk(address.parse()?).map(|()| "ok".into()),
-            (other, _) => bail!("unknown: {other}"),
+            (other, _) => bail!("unknown command: {other}"),
         }
     }
 
@@ -66,7 +66,7 @@ impl Load {
         }
         for worker in locked(&self.workers).iter_mut() {
             let said = worker.ask("check")?;
-            ensure!(said == "ok", "a worker: {said}");
+            ensure!(said == "ok", "worker check failed: {said}");
         }
         Ok(())
     }
@@ -81,14 +81,14 @@ impl Load {
 
     fn accept(&self) -> Result<usize> {
         let unserved = locked(&self.unserved);
-        let listener = unserved.as_ref().context("there is no such port")?;
+        let listener = unserved.as_ref().context("not listening on the backlog port")?;
         let mut accepted = locked(&self.accepted);
         let before = accepted.len();
         loop {
             match listener.accept() {
                 Ok((stream, _)) => accepted.push(stream),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(accepted.len() - before),
-                Err(error) => return Err(error).context("accept"),
+                Err(error) => return Err(error).context("failed to accept a connection"),
             }
         }
     }
@@ -99,9 +99,9 @@ impl Load {
     }
 }
 
-/// Serves for ever.
+/// Serves the control port forever.
 pub(crate) fn listen(load: &Arc<Load>) -> Result<()> {
-    let any = |port| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).with_context(|| format!("port {port}"));
+    let any = |port| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).with_context(|| format!("failed to listen on port {port}"));
     let unserved = any(UNSERVED)?;
     unserved.set_nonblocking(true)?;
     *locked(&load.unserved) = Some(unserved);
@@ -135,7 +135,7 @@ fn converse(load: &Load, mut stream: TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// A worker's service: its parent is the only client.
+/// Serves commands on stdin. Worker processes use this, with their parent as the only client.
 pub(crate) fn standard_input(load: &Load) -> Result<()> {
     for line in std::io::stdin().lines() {
         println!("{}", load.answer(&line?).unwrap_or_else(|error| format!("error: {error:#}")));

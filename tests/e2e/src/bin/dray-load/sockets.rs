@@ -1,4 +1,4 @@
-//! Sockets of every kind, with something under way in each.
+//! Socket state under test: Unix, TCP and UDP sockets with data in flight.
 
 use crate::{Checked, locked};
 use anyhow::{Context, Result, ensure};
@@ -8,14 +8,14 @@ use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Where datagrams are sent back.
+/// Port of the UDP echo server.
 const ECHO_DATAGRAMS: u16 = 7001;
-/// Where lines are sent back.
+/// Port of the TCP echo server.
 pub(crate) const ECHO_LINES: u16 = 7003;
-/// A conversation that stands still for longer is broken.
+/// An echo stream that makes no progress for this long fails its check.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// Pairs of Unix sockets with a number under way from one end to the other.
+/// Unix socket pairs, each with an unread number in flight.
 pub(crate) struct Pairs {
     stream: (UnixStream, UnixStream),
     datagram: (UnixDatagram, UnixDatagram),
@@ -56,12 +56,12 @@ impl Checked for Pairs {
         self.datagram.1.recv(&mut numbers[1])?;
         self.named.1.recv(&mut numbers[2])?;
         let numbers = numbers.map(u64::from_le_bytes);
-        ensure!(numbers == [self.round; 3], "{numbers:?} instead of {}", self.round);
+        ensure!(numbers == [self.round; 3], "received {numbers:?}, expected {}", self.round);
         self.send()
     }
 }
 
-/// A TCP connection on which numbered lines go there and back without an end.
+/// A TCP connection that endlessly sends numbered lines and checks their echoes.
 pub(crate) struct Conversation(Arc<Mutex<Progress>>);
 
 struct Progress {
@@ -72,7 +72,7 @@ struct Progress {
 
 impl Conversation {
     pub(crate) fn begin(peer: SocketAddr) -> Result<Conversation> {
-        let stream = TcpStream::connect(peer).with_context(|| format!("connect to {peer}"))?;
+        let stream = TcpStream::connect(peer).with_context(|| format!("failed to connect to {peer}"))?;
         let progress = Arc::new(Mutex::new(Progress { lines: 0, at: Instant::now(), error: None }));
         let conversation = Conversation(progress.clone());
         std::thread::Builder::new().name("conversation".into()).spawn(move || {
@@ -89,10 +89,10 @@ fn converse(mut stream: TcpStream, progress: &Mutex<Progress>) -> Result<()> {
     let mut answers = BufReader::new(stream.try_clone()?);
     let mut line = String::new();
     for number in 0_u64.. {
-        writeln!(stream, "{number}").context("send")?;
+        writeln!(stream, "{number}").context("failed to send a line")?;
         line.clear();
-        ensure!(answers.read_line(&mut line).context("receive")? > 0, "closed after {number} lines");
-        ensure!(line.trim_end() == number.to_string(), "{line:?} instead of {number}");
+        ensure!(answers.read_line(&mut line).context("failed to receive a line")? > 0, "connection closed after {number} lines");
+        ensure!(line.trim_end() == number.to_string(), "received {line:?}, expected {number}");
         let mut progress = locked(progress);
         (progress.lines, progress.at) = (number + 1, Instant::now());
         drop(progress);
@@ -103,7 +103,7 @@ fn converse(mut stream: TcpStream, progress: &Mutex<Progress>) -> Result<()> {
 
 impl Checked for Conversation {
     fn name(&self) -> &'static str {
-        "conversation"
+        "TCP echo stream"
     }
 
     fn check(&mut self) -> Result<()> {
@@ -112,25 +112,25 @@ impl Checked for Conversation {
             anyhow::bail!("{error}");
         }
         let silence = progress.at.elapsed();
-        ensure!(silence < SILENCE, "silent for {silence:?} after {} lines", progress.lines);
+        ensure!(silence < SILENCE, "no progress for {silence:?} after {} lines", progress.lines);
         Ok(())
     }
 }
 
-/// Sends lines back, on the loopback of IPv6; gives the address.
+/// Starts a TCP echo server on the IPv6 loopback and returns its address.
 pub(crate) fn echo_on_loopback() -> Result<SocketAddr> {
-    let listener = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).context("listen on ::1")?;
+    let listener = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).context("failed to listen on ::1")?;
     let address = listener.local_addr()?;
     echo_lines(listener)?;
     Ok(address)
 }
 
-/// Sends lines back to whoever connects, on a thread each.
+/// Starts a TCP echo server with one thread per connection.
 pub(crate) fn echo_lines(listener: TcpListener) -> Result<()> {
     std::thread::Builder::new().name("echo".into()).spawn(move || {
         for stream in listener.incoming().flatten() {
             std::thread::spawn(move || {
-                // The other end tells what went wrong.
+                // Errors are reported by the client.
                 let _ = stream.set_nodelay(true);
                 let _ = std::io::copy(&mut &stream, &mut &stream);
             });
@@ -139,12 +139,12 @@ pub(crate) fn echo_lines(listener: TcpListener) -> Result<()> {
     Ok(())
 }
 
-/// Sends datagrams back, of both versions of IP.
+/// Starts a UDP echo server for IPv4 and IPv6.
 pub(crate) fn echo_datagrams() -> Result<()> {
-    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, ECHO_DATAGRAMS)).context("listen for datagrams")?;
+    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, ECHO_DATAGRAMS)).context("failed to bind the UDP echo port")?;
     std::thread::Builder::new().name("datagrams".into()).spawn(move || {
         let mut buffer = [0; 2048];
-        // The error is that of an earlier datagram that found nobody.
+        // Ignore receive errors: they report that an earlier datagram was undeliverable.
         loop {
             if let Ok((length, from)) = socket.recv_from(&mut buffer) {
                 let _ = socket.send_to(&buffer[..length], from);

@@ -1,4 +1,4 @@
-//! Memory straight from the kernel.
+//! Wrappers around `mmap` and `madvise`.
 #![expect(unsafe_code, reason = "mmap has no safe wrapper")]
 
 use anyhow::{Context, Result};
@@ -10,45 +10,46 @@ use std::os::fd::AsRawFd;
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
-/// Maps so many words of a file that has at least these; for ever.
+/// Maps the first `words` words of a file, which must be at least that long. The mapping is never removed.
 pub(crate) fn map_shared(file: &File, words: usize) -> Result<&'static [AtomicU64]> {
-    let bytes = NonZeroUsize::new(words * size_of::<AtomicU64>()).context("nothing to map")?;
+    let bytes = NonZeroUsize::new(words * size_of::<AtomicU64>()).context("mapping size must not be zero")?;
     let protection = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
-    // SAFETY: the kernel chooses an address where nothing is; nobody else knows of it.
-    let start = unsafe { mmap(None, bytes, protection, MapFlags::MAP_SHARED, file, 0) }.context("mmap")?;
-    // SAFETY: the mapping is page-aligned, as long as the words, zero or written by us, and never unmapped; the file is
-    // never made shorter; all access is atomic.
+    // SAFETY: the kernel picks an unused address, so no existing memory is affected.
+    let start = unsafe { mmap(None, bytes, protection, MapFlags::MAP_SHARED, file, 0) }.context("failed to mmap the file")?;
+    // SAFETY: the mapping is page-aligned, `words` long, initialized (zero or written by this process) and
+    // never unmapped. The file is never truncated, and all access is atomic.
     Ok(unsafe { std::slice::from_raw_parts(start.as_ptr().cast(), words) })
 }
 
 const PAGE_BYTES: usize = 4096;
 
-/// `MADV_GUARD_INSTALL` (Linux 6.13): from then on, touching the page is an error.
+/// `MADV_GUARD_INSTALL` (Linux 6.13): makes any later access to the page fault.
 const INSTALL_GUARD: i32 = 102;
 
-/// A piece of memory of one's own that goes back to the kernel when dropped. Behind it lies a guard page, as below a thread's stack.
+/// A private anonymous mapping that is unmapped on drop. It is followed by a guard page, like the one below a
+/// thread's stack.
 pub(crate) struct Block {
     start: NonNull<c_void>,
-    /// Without the guard page.
+    /// Size excluding the guard page.
     bytes: NonZeroUsize,
-    /// Earlier kernels have no guard pages.
+    /// False on kernels without `MADV_GUARD_INSTALL`.
     has_guard: bool,
 }
 
-// SAFETY: the block is the only one who knows its memory.
+// SAFETY: the block owns its mapping exclusively.
 unsafe impl Send for Block {}
 
 impl Block {
-    /// Maps so many words, all zero.
+    /// Maps `words` zeroed words.
     pub(crate) fn new(words: usize) -> Result<Block> {
-        let bytes = NonZeroUsize::new(words * size_of::<u64>()).context("nothing to map")?;
-        let all = bytes.checked_add(PAGE_BYTES).context("too much to map")?;
+        let bytes = NonZeroUsize::new(words * size_of::<u64>()).context("mapping size must not be zero")?;
+        let all = bytes.checked_add(PAGE_BYTES).context("mapping size overflows")?;
         let protection = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
-        // SAFETY: the kernel chooses an address where nothing is.
+        // SAFETY: the kernel picks an unused address, so no existing memory is affected.
         let start =
-            unsafe { mmap_anonymous(None, all, protection, MapFlags::MAP_PRIVATE) }.context("mmap")?;
+            unsafe { mmap_anonymous(None, all, protection, MapFlags::MAP_PRIVATE) }.context("failed to mmap a block")?;
         let mut block = Block { start, bytes, has_guard: false };
-        // SAFETY: the last page of the mapping, which nobody reads or writes.
+        // SAFETY: this affects only the last page of the mapping, which is never read or written.
         block.has_guard = unsafe { libc::madvise(block.guard(), PAGE_BYTES, INSTALL_GUARD) } == 0;
         Ok(block)
     }
@@ -57,33 +58,33 @@ impl Block {
         self.start.as_ptr().wrapping_byte_add(self.bytes.get())
     }
 
-    /// Whether the page behind it still can't be read, if this kernel has guard pages.
+    /// Returns whether the guard page is still unreadable. Always true on kernels without guard pages.
     pub(crate) fn is_guarded(&self) -> Result<bool> {
         let (_reader, writer) = std::io::pipe()?;
-        // SAFETY: the kernel reads the byte, or says that it can't.
+        // SAFETY: the kernel either reads the byte or returns an error.
         let written = unsafe { libc::write(writer.as_raw_fd(), self.guard(), 1) };
         Ok(!self.has_guard || written < 0)
     }
 
-    /// Its words.
     pub(crate) fn words(&mut self) -> &mut [u64] {
-        // SAFETY: the mapping is page-aligned, so long, and borrowed from the block as long as the words are.
+        // SAFETY: the mapping is page-aligned and `self.bytes` long, and the slice borrows the block for its
+        // whole lifetime.
         unsafe {
             std::slice::from_raw_parts_mut(self.start.as_ptr().cast(), self.bytes.get() / size_of::<u64>())
         }
     }
 
-    /// Gives the memory back but keeps the addresses: it is zero from now on.
+    /// Releases the pages but keeps the mapping (`MADV_DONTNEED`), so the block reads as zero afterwards.
     pub(crate) fn give_back(&mut self) -> Result<()> {
-        // SAFETY: nobody has a reference to the words, and zero is a value of theirs.
-        unsafe { madvise(self.start, self.bytes.get(), MmapAdvise::MADV_DONTNEED) }.context("madvise")
+        // SAFETY: no references to the words exist, and zero is a valid `u64`.
+        unsafe { madvise(self.start, self.bytes.get(), MmapAdvise::MADV_DONTNEED) }.context("madvise(MADV_DONTNEED) failed")
     }
 }
 
 impl Drop for Block {
     fn drop(&mut self) {
-        // SAFETY: nobody has a reference to the words, and this is what was mapped.
+        // SAFETY: no references to the words exist, and this is exactly the range that was mapped.
         let unmapped = unsafe { munmap(self.start, self.bytes.get() + PAGE_BYTES) };
-        debug_assert!(unmapped.is_ok(), "a mapping of ours can be unmapped");
+        debug_assert!(unmapped.is_ok(), "failed to unmap a block");
     }
 }

@@ -1,20 +1,20 @@
-//! Other processes of the same program.
+//! Worker processes: additional copies of `dray-load`, controlled by the main process.
 
 use crate::Arguments;
 use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-/// One of them; it takes commands on its standard input.
+/// A worker process that reads commands from stdin.
 pub(crate) struct Worker {
     commands: ChildStdin,
     answers: BufReader<ChildStdout>,
-    /// Ends with this process's container.
+    /// Never waited for. The worker exits with the container.
     _child: Child,
 }
 
 impl Worker {
-    /// Starts one with as much memory, changed as fast.
+    /// Spawns a worker with the same memory size and write rate as this process.
     pub(crate) fn begin(like: &Arguments) -> Result<Worker> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("--worker");
@@ -27,16 +27,16 @@ impl Worker {
             command.args([name, &value]);
         }
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let commands = child.stdin.take().context("a pipe was asked for")?;
-        let answers = BufReader::new(child.stdout.take().context("a pipe was asked for")?);
+        let commands = child.stdin.take().context("worker's stdin is not piped")?;
+        let answers = BufReader::new(child.stdout.take().context("worker's stdout is not piped")?);
         Ok(Worker { commands, answers, _child: child })
     }
 
-    /// Asks it, and gives the answer without the line's end.
+    /// Sends a command and returns the response without its trailing newline.
     pub(crate) fn ask(&mut self, command: &str) -> Result<String> {
-        writeln!(self.commands, "{command}").context("ask a worker")?;
+        writeln!(self.commands, "{command}").context("failed to send a command to a worker")?;
         let mut line = String::new();
-        ensure!(self.answers.read_line(&mut line)? > 0, "a worker has ended");
+        ensure!(self.answers.read_line(&mut line)? > 0, "worker process exited");
         Ok(line.trim_end().to_owned())
     }
 }

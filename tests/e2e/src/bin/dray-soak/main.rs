@@ -1,5 +1,6 @@
-//! Random moves of mixed programs with a random fault each, on a real cluster (`make soak`). Prints totals by fault and
-//! moment; a failure's seed repeats it, and its logs are kept.
+//! Soak test (`make soak`): random migrations of mixed workloads on a real cluster, each with a random
+//! injected fault. Prints totals by fault and injection point. A failure can be reproduced from its seed, and
+//! its logs are kept.
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -10,19 +11,19 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Moves programs while everything goes wrong
+/// Run random migrations with random fault injection
 #[derive(Debug, Parser)]
 #[command(
-    after_help = "Examples:\n  dray-soak --moves 1000\n  dray-soak --first 4711 --moves 1    # repeats one move"
+    after_help = "Examples:\n  dray-soak --moves 1000\n  dray-soak --first 4711 --moves 1    # reproduce one migration"
 )]
 struct Arguments {
-    /// How many moves
+    /// Number of migrations
     #[arg(long, default_value_t = 50)]
     moves: u64,
-    /// The seed of the first one; each further one's is one more
+    /// Seed of the first migration; each later migration uses the next seed
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Where logs of failures and the totals go
+    /// Directory for the totals and the logs of failed migrations
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
 }
@@ -31,14 +32,14 @@ fn main() -> ExitCode {
     match run(&Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("The soak failed: {error:#}");
+            eprintln!("soak test failed: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
 fn run(arguments: &Arguments) -> Result<()> {
-    // Soaks with different seeds may run at the same time.
+    // Soak tests with different seeds may run concurrently.
     let name: &str = format!("soak-{}", arguments.first).leak();
     interrupt::takes_down(name)?;
     let keep = arguments.keep.clone().unwrap_or_else(|| repository().join("target/soak"));
@@ -54,11 +55,11 @@ fn run(arguments: &Arguments) -> Result<()> {
         println!("\nseed {}: {}", failure.seed, failure.what);
         println!("  logs: {}", keep.join(format!("seed-{}", failure.seed)).display());
     }
-    ensure!(tally.failures.is_empty(), "{} of {} moves", tally.failures.len(), tally.moves());
+    ensure!(tally.failures.is_empty(), "{} of {} migrations failed their checks", tally.failures.len(), tally.moves());
     Ok(())
 }
 
-/// A line that changes on a terminal, and one for each ten moves elsewhere.
+/// Prints progress: updated in place on a terminal, otherwise one line per ten migrations.
 fn progress(tally: &Tally, of: u64, terminal: bool) {
     if terminal {
         eprint!("\r{} of {of}: {}   ", tally.moves(), tally.line());

@@ -1,4 +1,4 @@
-//! Clocks that never go back, and timers that expire when they should.
+//! Checks that clocks never go backwards and that timers expire on time.
 
 use crate::{Object, sys};
 use anyhow::{Result, ensure};
@@ -7,15 +7,16 @@ use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-/// A timer that won't expire here.
+/// A timer duration long enough that it never expires during a test.
 const LONG: Duration = Duration::from_secs(36_000);
-/// Timers stand still while the program is restored, the clocks don't: each move may add that to the difference.
+/// Maximum accumulated timer drift. Timers pause during a restore but clocks don't, so each migration adds
+/// drift.
 const DRIFT: Duration = Duration::from_secs(60);
 const BEAT: Duration = Duration::from_millis(10);
-/// Between reading one clock and the next.
+/// Tolerance for the delay between reading two clocks.
 const CLOSE: Duration = Duration::from_millis(50);
 
-/// A clock of the time since the boot.
+/// A clock that counts from boot (`CLOCK_MONOTONIC` or `CLOCK_BOOTTIME`).
 pub(crate) struct Clock {
     clock: libc::clockid_t,
     last: Duration,
@@ -31,16 +32,16 @@ impl Clock {
 }
 
 impl Object for Clock {
-    /// It goes on, and no further than the time of day does.
+    /// Checks that the clock never goes backwards and advances no more than the wall clock.
     fn check(&mut self) -> Result<()> {
         let (now, wall) = (sys::now(self.clock)?, sys::now(libc::CLOCK_REALTIME)?);
         let (last, before) = (self.last, self.wall);
         self.last = now;
         self.wall = wall;
-        ensure!(now >= last, "went back from {last:?} to {now:?}");
+        ensure!(now >= last, "clock went backwards from {last:?} to {now:?}");
         self.longest = self.longest.max(now - last);
         let passed = wall.saturating_sub(before);
-        ensure!(now - last <= passed + CLOSE, "jumped by {:?} in {passed:?}", now - last);
+        ensure!(now - last <= passed + CLOSE, "clock jumped by {:?} in {passed:?} of wall time", now - last);
         Ok(())
     }
 
@@ -49,7 +50,7 @@ impl Object for Clock {
     }
 }
 
-/// What a timer can be.
+/// The kernel API behind a timer.
 enum Kind {
     Posix(libc::timer_t),
     Interval,
@@ -64,18 +65,18 @@ pub(crate) struct Remaining {
 }
 
 impl Remaining {
-    /// Of `timer_create`.
+    /// Creates a POSIX timer with `timer_create`.
     pub(crate) fn posix() -> Result<Remaining> {
         Remaining::begin(Kind::Posix(sys::posix_timer(libc::SIGUSR2, LONG)?))
     }
 
-    /// Of `setitimer`.
+    /// Creates an interval timer with `setitimer`.
     pub(crate) fn interval() -> Result<Remaining> {
         sys::set_interval_timer(LONG)?;
         Remaining::begin(Kind::Interval)
     }
 
-    /// Of `timerfd_create`.
+    /// Creates a timer with `timerfd_create`.
     pub(crate) fn descriptor() -> Result<Remaining> {
         Remaining::begin(Kind::Descriptor(sys::timerfd(LONG, Duration::ZERO)?))
     }
@@ -86,7 +87,7 @@ impl Remaining {
 }
 
 impl Object for Remaining {
-    /// What remains and what has passed make up the whole.
+    /// Checks that the remaining and elapsed time add up to the timer's duration.
     fn check(&mut self) -> Result<()> {
         let remaining = match &self.kind {
             Kind::Posix(timer) => sys::posix_timer_remaining(*timer)?,
@@ -95,8 +96,8 @@ impl Object for Remaining {
         };
         let whole = remaining + sys::now(libc::CLOCK_MONOTONIC)? - self.began;
         self.drift = whole.saturating_sub(LONG);
-        ensure!(whole + CLOSE >= LONG, "expires {:?} too early", LONG - whole);
-        ensure!(self.drift <= DRIFT, "expires {:?} too late", self.drift);
+        ensure!(whole + CLOSE >= LONG, "timer would expire {:?} too early", LONG - whole);
+        ensure!(self.drift <= DRIFT, "timer would expire {:?} too late", self.drift);
         Ok(())
     }
 
@@ -105,7 +106,7 @@ impl Object for Remaining {
     }
 }
 
-/// A timerfd that expires a hundred times a second; no expiration may get lost.
+/// A timerfd that expires 100 times per second. No expiration may be lost.
 pub(crate) struct Beats {
     timer: File,
     began: Duration,
@@ -129,8 +130,8 @@ impl Object for Beats {
         }
         let passed = sys::now(libc::CLOCK_MONOTONIC)? - self.began;
         let counted = BEAT * u32::try_from(self.beats)?;
-        ensure!(counted <= passed, "{counted:?} of beats in {passed:?}");
-        ensure!(passed - counted <= DRIFT, "{counted:?} of beats in {passed:?}");
+        ensure!(counted <= passed, "too many timer expirations: {counted:?} worth in {passed:?}");
+        ensure!(passed - counted <= DRIFT, "too few timer expirations: {counted:?} worth in {passed:?}");
         Ok(())
     }
 }

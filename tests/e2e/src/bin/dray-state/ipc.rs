@@ -1,4 +1,4 @@
-//! Memory files, System V IPC and POSIX message queues.
+//! Checks for memfds, System V IPC and POSIX message queues.
 
 use crate::{Object, sys};
 use anyhow::{Context, Result, ensure};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SEALS: libc::c_int = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_SEAL;
 const BYTES: usize = 64 * 1024;
 
-/// A memory file that can't change its size.
+/// A memfd that is sealed against resizing.
 pub(crate) struct Sealed {
     file: File,
     round: u8,
@@ -29,15 +29,15 @@ impl Object for Sealed {
     fn check(&mut self) -> Result<()> {
         let mut bytes = vec![0; BYTES];
         self.file.read_exact_at(&mut bytes, 0)?;
-        ensure!(bytes.iter().all(|byte| *byte == self.round), "not filled with {}", self.round);
-        ensure!(sys::seals(self.file.as_fd())? == SEALS, "other seals");
-        ensure!(self.file.set_len(1).is_err(), "it can be cut");
+        ensure!(bytes.iter().all(|byte| *byte == self.round), "memfd is not filled with {}", self.round);
+        ensure!(sys::seals(self.file.as_fd())? == SEALS, "memfd seals changed");
+        ensure!(self.file.set_len(1).is_err(), "sealed memfd can be truncated");
         self.round = self.round.wrapping_add(1);
         Ok(self.file.write_all_at(&[self.round; BYTES], 0)?)
     }
 }
 
-/// A set of three semaphores.
+/// A System V set of three semaphores.
 pub(crate) struct Semaphores {
     set: libc::c_int,
     round: libc::c_int,
@@ -61,17 +61,17 @@ impl Semaphores {
 
 impl Object for Semaphores {
     fn check(&mut self) -> Result<()> {
-        ensure!(sys::semget(SEMAPHORE_KEY, 3)? == self.set, "the key leads to another set");
+        ensure!(sys::semget(SEMAPHORE_KEY, 3)? == self.set, "key refers to a different semaphore set");
         for number in 0..3 {
             let value = sys::semaphore(self.set, number)?;
-            ensure!(value == self.round + number, "{value} instead of {}", self.round + number);
+            ensure!(value == self.round + number, "semaphore value is {value}, expected {}", self.round + number);
         }
         self.round = (self.round + 1) % 30_000;
         self.set()
     }
 }
 
-/// A System V segment.
+/// A System V shared memory segment.
 pub(crate) struct Segment {
     id: libc::c_int,
     words: &'static [AtomicU64],
@@ -88,20 +88,20 @@ impl Segment {
 }
 
 impl Object for Segment {
-    /// Every word is what was written; attached once more by its key, it is the same memory.
+    /// Checks the segment's contents, and that attaching it again by key maps the same memory.
     fn check(&mut self) -> Result<()> {
         let all =
             |words: &[AtomicU64], round: u64| words.iter().all(|word| word.load(Ordering::Relaxed) == round);
-        ensure!(all(self.words, self.round), "not filled with {}", self.round);
+        ensure!(all(self.words, self.round), "segment is not filled with {}", self.round);
         self.round += 1;
         self.words.iter().for_each(|word| word.store(self.round, Ordering::Relaxed));
         let again = sys::is_attached_again(SEGMENT_KEY, self.words)?;
-        ensure!(again == Some(self.id), "the key leads to another segment");
+        ensure!(again == Some(self.id), "key refers to a different shared memory segment");
         Ok(())
     }
 }
 
-/// Five messages of different kinds in a System V queue.
+/// A System V message queue holding five messages of different types.
 pub(crate) struct Messages {
     queue: libc::c_int,
     round: u8,
@@ -120,18 +120,18 @@ impl Messages {
 }
 
 impl Object for Messages {
-    /// Taken out of order, each is as it was sent.
+    /// Receives the messages out of order and checks their contents.
     fn check(&mut self) -> Result<()> {
         for kind in [3, 1, 5, 2, 4] {
-            let text = sys::receive_message(self.queue, kind).with_context(|| format!("message {kind}"))?;
-            ensure!(text == [self.round; 64], "message {kind} is {text:?}");
+            let text = sys::receive_message(self.queue, kind).with_context(|| format!("failed to receive the message of type {kind}"))?;
+            ensure!(text == [self.round; 64], "message of type {kind} has unexpected contents {text:?}");
         }
         self.round = self.round.wrapping_add(1);
         self.send()
     }
 }
 
-/// Three messages of different priorities in a POSIX queue.
+/// A POSIX message queue holding three messages of different priorities.
 pub(crate) struct Posix {
     queue: OwnedFd,
     round: u8,
@@ -152,13 +152,13 @@ impl Posix {
 }
 
 impl Object for Posix {
-    /// They come by priority, and the queue is as large as it was.
+    /// Checks that the queue's capacity is unchanged and that messages arrive in priority order.
     fn check(&mut self) -> Result<()> {
         let fill = sys::mq_fill(self.queue.as_fd())?;
-        ensure!(fill == (8, 3), "(maximum, messages) is {fill:?}");
+        ensure!(fill == (8, 3), "queue (capacity, length) is {fill:?}, expected (8, 3)");
         for priority in [9, 4, 2] {
             let found = sys::mq_receive(self.queue.as_fd())?;
-            ensure!(found == (vec![self.round; 10], priority), "{found:?} instead of priority {priority}");
+            ensure!(found == (vec![self.round; 10], priority), "received {found:?}, expected the message with priority {priority}");
         }
         self.round = self.round.wrapping_add(1);
         self.send()

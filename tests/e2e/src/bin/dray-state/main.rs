@@ -1,7 +1,8 @@
-//! A program to be moved that holds the kernel's own objects, and knows at any moment what state each must be in.
+//! A self-checking workload for migration tests that holds kernel objects (timers, signals, IPC) and always
+//! knows their expected state.
 //!
-//! Ten times a second it looks at all of them and changes them. Every line it prints says how many things were ever
-//! wrong, so that the last line is enough to know.
+//! It checks and changes every object ten times per second. Each output line includes all failures so far, so
+//! tests only need to read the last line.
 
 mod clocks;
 mod ipc;
@@ -17,25 +18,25 @@ use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(100);
 
-/// Holds timers, queues, signals and shared memory, and checks their exact state ten times a second
+/// Hold timers, queues, signals and shared memory, and check their exact state ten times per second
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// What to hold; everything if not given
+    /// Kernel objects to hold (default: all)
     objects: Vec<String>,
 }
 
-/// Something that must be as it was left.
+/// A kernel object that can verify its own state.
 trait Object {
-    /// Looks at all of it, and changes it for the next time.
+    /// Verifies the object's state, and changes it for the next check.
     fn check(&mut self) -> Result<()>;
 
-    /// A figure worth printing.
+    /// Returns an optional statistic to print.
     fn figure(&self) -> Option<String> {
         None
     }
 }
 
-/// Everything it can hold.
+/// Names of all supported kernel objects.
 const ALL: [&str; 19] = [
     "monotonic",
     "boottime",
@@ -79,7 +80,7 @@ fn make(name: &str) -> Result<Box<dyn Object>> {
         "sysv-shm" => Box::new(ipc::Segment::begin()?),
         "sysv-msg" => Box::new(ipc::Messages::begin()?),
         "mqueue" => Box::new(ipc::Posix::begin()?),
-        other => bail!("no object is called {other}; there are {}", ALL.join(", ")),
+        other => bail!("unknown object {other}; must be one of {}", ALL.join(", ")),
     })
 }
 

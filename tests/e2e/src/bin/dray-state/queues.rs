@@ -1,4 +1,4 @@
-//! Descriptors with something in them: counters, events, bytes under way.
+//! Checks for file descriptors with pending data: eventfd, epoll, inotify, pipes and Unix sockets.
 
 use crate::{Object, sys};
 use anyhow::{Context, Result, ensure};
@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
-/// An eventfd whose count is known.
+/// An eventfd with a known count.
 pub(crate) struct Counter {
     fd: File,
     count: u64,
@@ -34,26 +34,26 @@ impl Object for Counter {
     fn check(&mut self) -> Result<()> {
         if self.is_semaphore {
             for _unit in 0..self.count {
-                ensure!(self.take()? == 1, "a semaphore gave more than one");
+                ensure!(self.take()? == 1, "semaphore eventfd returned a value other than 1");
             }
         } else {
             let count = self.take()?;
-            ensure!(count == self.count, "{count} instead of {}", self.count);
+            ensure!(count == self.count, "eventfd count is {count}, expected {}", self.count);
         }
-        ensure!(self.take().is_err(), "something was left");
+        ensure!(self.take().is_err(), "eventfd is not empty after reading its count");
         self.count = self.count % 7 + 1;
         Ok(self.fd.write_all(&self.count.to_ne_bytes())?)
     }
 }
 
-/// An epoll with a level-triggered, an edge-triggered and a one-shot descriptor.
+/// An epoll instance watching a level-triggered, an edge-triggered and a one-shot descriptor.
 pub(crate) struct Polled {
     epoll: Epoll,
     writers: Vec<PipeWriter>,
     readers: Vec<PipeReader>,
 }
 
-/// What the events carry.
+/// The user data of each epoll registration.
 const KEYS: [u64; 3] = [0x1111_2222_3333_4444, u64::MAX, 7];
 
 impl Polled {
@@ -82,12 +82,13 @@ impl Polled {
 }
 
 impl Object for Polled {
-    /// Each has a byte: all are ready once, then only the level-triggered one.
+    /// Checks that all three pipes are reported ready, then writes to each again and rearms the one-shot
+    /// descriptor.
     fn check(&mut self) -> Result<()> {
         let mut all = KEYS;
         all.sort_unstable();
         let ready = self.ready()?;
-        ensure!(ready == all, "{ready:x?} are ready instead of {all:x?}");
+        ensure!(ready == all, "epoll reported {ready:x?} as ready, expected {all:x?}");
         for (reader, writer) in self.readers.iter_mut().zip(&mut self.writers) {
             reader.read_exact(&mut [0])?;
             writer.write_all(b"x")?;
@@ -97,7 +98,7 @@ impl Object for Polled {
     }
 }
 
-/// A watched directory.
+/// An inotify watch on a directory.
 pub(crate) struct Watch {
     fd: File,
     number: libc::c_int,
@@ -115,35 +116,35 @@ impl Watch {
 }
 
 impl Object for Watch {
-    /// A file that is made now is reported now, by the same number.
+    /// Checks that creating a file is reported immediately, with the original watch descriptor.
     fn check(&mut self) -> Result<()> {
         self.made += 1;
         let path = self.dir.join(format!("file-{:08}", self.made));
         File::create(&path)?;
         std::fs::remove_file(&path)?;
         let mut event = [0; 32];
-        let length = self.fd.read(&mut event).context("no event")?;
+        let length = self.fd.read(&mut event).context("failed to read an inotify event")?;
         let number = i32::from_ne_bytes([event[0], event[1], event[2], event[3]]);
-        // A move came between the event and its reading, and has said so with `IN_Q_OVERFLOW`.
+        // `IN_Q_OVERFLOW` signals that a migration happened between the event and this read.
         if number == -1 {
             return Ok(());
         }
-        ensure!(length == event.len() && number == self.number, "{length} bytes, watch {number}");
+        ensure!(length == event.len() && number == self.number, "unexpected inotify event: {length} bytes, watch descriptor {number}");
         let name = String::from_utf8_lossy(&event[16..]);
         let name = name.trim_end_matches('\0');
-        ensure!(path.ends_with(name), "{name} instead of {}", path.display());
+        ensure!(path.ends_with(name), "inotify reported {name}, expected {}", path.display());
         Ok(())
     }
 }
 
-/// A pipe as full as it can be.
+/// A pipe filled to capacity.
 pub(crate) struct Full {
     reader: PipeReader,
     writer: PipeWriter,
     first: u32,
 }
 
-/// What a pipe holds if nobody asks for more: 64 KiB.
+/// Default pipe capacity (64 KiB), in 32-bit words.
 const PIPE_WORDS: u32 = 16_384;
 
 impl Full {
@@ -161,18 +162,18 @@ impl Full {
 }
 
 impl Object for Full {
-    /// What comes out went in 64 KiB ago; as much goes in.
+    /// Reads one page, checks that it matches what was written 64 KiB earlier, and refills the pipe.
     fn check(&mut self) -> Result<()> {
         let mut page = [0; 4096];
         self.reader.read_exact(&mut page)?;
         let expected: Vec<u8> = (self.first..self.first + 1024).flat_map(u32::to_ne_bytes).collect();
-        ensure!(page[..] == expected[..], "other bytes than were written at {}", self.first);
+        ensure!(page[..] == expected[..], "pipe contents differ from what was written at word {}", self.first);
         self.first += 1024;
         self.write(self.first + PIPE_WORDS - 1024, 1024)
     }
 }
 
-/// Messages between two sockets; each carries a descriptor that nobody else has.
+/// A Unix socket pair whose in-flight message holds the only reference to a file descriptor (`SCM_RIGHTS`).
 pub(crate) struct Passed {
     sender: UnixDatagram,
     receiver: UnixDatagram,
@@ -187,7 +188,7 @@ impl Passed {
         Ok(passed)
     }
 
-    /// The message says what the eventfd in it counts.
+    /// Sends an eventfd in a message whose payload is the eventfd's count.
     fn send(&self) -> Result<()> {
         let counter = sys::eventfd(u32::try_from(self.number)?, 0)?;
         let text = self.number.to_ne_bytes();
@@ -207,7 +208,7 @@ impl Passed {
             ControlMessageOwned::ScmRights(fds) => fds.first().copied(),
             _ => None,
         });
-        let file = sys::adopt(fd.context("no descriptor came")?);
+        let file = sys::adopt(fd.context("message carried no file descriptor")?);
         Ok((u64::from_ne_bytes(text), file.into()))
     }
 }
@@ -220,7 +221,7 @@ impl Object for Passed {
         let count = u64::from_ne_bytes(count);
         ensure!(
             (number, count) == (self.number, self.number),
-            "{number} and {count} instead of {}",
+            "message payload is {number} and eventfd count is {count}, expected {}",
             self.number
         );
         self.number += 1;

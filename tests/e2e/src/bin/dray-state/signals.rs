@@ -1,13 +1,13 @@
-//! Signals that wait to be taken.
+//! Checks for pending signals.
 
 use crate::{Object, sys};
 use anyhow::{Result, ensure};
 use std::os::fd::{AsFd, OwnedFd};
 
-/// How many wait from one look to the next.
+/// Number of signals left queued between checks.
 const WAITING: usize = 3;
 
-/// Realtime signals with values, in a signalfd.
+/// Queued real-time signals with values, read through a signalfd.
 pub(crate) struct Queued {
     fd: OwnedFd,
     next: usize,
@@ -31,20 +31,20 @@ impl Queued {
 }
 
 impl Object for Queued {
-    /// All are there, with their values, in order, and no others.
+    /// Checks that exactly the queued signals arrive, in order and with their values.
     fn check(&mut self) -> Result<()> {
         for value in self.next..self.next + WAITING {
             let (found, sender) = sys::next_signal(self.fd.as_fd())?;
-            ensure!(usize::try_from(found) == Ok(value), "{found} came instead of {value}");
-            ensure!(sender == std::process::id(), "{sender} is said to have sent it");
+            ensure!(usize::try_from(found) == Ok(value), "signal value is {found}, expected {value}");
+            ensure!(sender == std::process::id(), "signal has unexpected sender PID {sender}");
         }
-        ensure!(sys::next_signal(self.fd.as_fd()).is_err(), "there are more signals than were sent");
+        ensure!(sys::next_signal(self.fd.as_fd()).is_err(), "received more signals than were sent");
         self.next += WAITING;
         self.send()
     }
 }
 
-/// A blocked signal that is pending for ever, and one that never is.
+/// Two blocked signals: one that is always pending, and one that never is.
 pub(crate) struct Pending;
 
 impl Pending {
@@ -58,8 +58,8 @@ impl Pending {
 
 impl Object for Pending {
     fn check(&mut self) -> Result<()> {
-        ensure!(sys::is_pending(libc::SIGUSR1)?, "a pending signal is gone");
-        ensure!(!sys::is_pending(libc::SIGWINCH)?, "a signal is pending that nobody sent");
+        ensure!(sys::is_pending(libc::SIGUSR1)?, "pending SIGUSR1 was lost");
+        ensure!(!sys::is_pending(libc::SIGWINCH)?, "SIGWINCH is pending but was never sent");
         Ok(())
     }
 }

@@ -1,12 +1,13 @@
-//! Limits the memory that one look at a container takes. A duplicate of a descriptor costs the container eight bytes, but shows us
-//! its path, locks and watches once more. Each fork repeats them all.
+//! Caps the memory used by one scan of a container. A duplicated file descriptor costs the container eight
+//! bytes, but makes the scan record its path, locks and watches again. Each fork duplicates all descriptors.
 
 use std::io;
 
-/// How many bytes the facts about descriptors and mappings may have. That is enough for about half a million sockets.
+/// Maximum size of the facts collected about descriptors and mappings. Enough for about half a million
+/// sockets.
 const FACTS_BYTES_MAX: usize = 256 << 20;
 
-/// How many bytes the facts have so far.
+/// Tracks the number of bytes that a scan has collected so far.
 #[derive(Debug, Default)]
 pub(in crate::preflight) struct Budget(usize);
 
@@ -16,14 +17,14 @@ impl Budget {
         self.check()
     }
 
-    /// An error if more was spent than there is.
+    /// Fails if the scan has exceeded its memory budget.
     pub(in crate::preflight) fn check(&self) -> io::Result<()> {
         if self.0 <= FACTS_BYTES_MAX {
             return Ok(());
         }
         let mib = FACTS_BYTES_MAX >> 20;
         Err(io::Error::other(format!(
-            "the container has too many descriptors and mappings: their list exceeds {mib} MiB"
+            "the container has too many file descriptors and memory mappings to inspect: the list exceeds {mib} MiB"
         )))
     }
 }
@@ -37,6 +38,6 @@ mod tests {
     fn a_look_ends_when_its_memory_is_used_up() {
         let error =
             process(std::process::id().cast_signed(), &mut Budget(FACTS_BYTES_MAX - 100)).unwrap_err();
-        assert!(error.to_string().contains("too many descriptors"), "{error}");
+        assert!(error.to_string().contains("too many file descriptors"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Reads which files, sockets and other objects a process has open.
+//! Collects facts about the open file descriptors of a process.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,62 +16,64 @@ use crate::preflight::deferred::Deferring;
 use checkpoint_fixups::{locks, sockets, watches};
 use checkpoint_process::sys;
 
-/// The name of `EFD_SEMAPHORE` in fdinfo.
+/// The fdinfo field that shows `EFD_SEMAPHORE`.
 const SEMAPHORE: &str = "eventfd-semaphore";
-/// The type of the file system of POSIX message queues (statfs(2)).
+/// File system magic number of POSIX message queues (statfs(2)).
 const MESSAGE_QUEUES: FsWord = 0x1980_0202;
 
-/// What was found out about one descriptor.
+/// The facts collected about one file descriptor.
 #[derive(Debug, Clone, Default)]
 pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) fd: i32,
-    /// The descriptor's link in `/proc`.
+    /// Target of the `/proc/PID/fd` symlink.
     pub(in crate::preflight) link: String,
-    /// The id of the mount that the file is on.
+    /// ID of the mount that contains the file.
     pub(in crate::preflight) mount: u64,
     /// The file's device and inode.
     pub(in crate::preflight) file: (u64, u64),
-    /// The size on disk, if the file was deleted.
+    /// Disk usage of the file, if it was deleted.
     pub(in crate::preflight) deleted_bytes: Option<u64>,
-    /// Whether the file was deleted from a mount that the container can only read. CRIU can't make it again there.
+    /// Whether the file was deleted from a mount that is read-only in the container. CRIU can't recreate it
+    /// there.
     pub(in crate::preflight) is_replaced: bool,
     pub(in crate::preflight) device: Option<Device>,
-    /// Whether it is an eventfd made with `EFD_SEMAPHORE`. Kernels before 6.5 don't tell.
+    /// Whether the descriptor is an eventfd created with `EFD_SEMAPHORE`. Kernels before 6.5 don't report the
+    /// flag.
     pub(in crate::preflight) is_semaphore: bool,
     pub(in crate::preflight) socket: Option<SocketFacts>,
-    /// The file locks that are held through the descriptor.
+    /// File locks held through this descriptor.
     pub(in crate::preflight) locks: Vec<locks::Entry>,
-    /// The flags of open(2).
+    /// The open(2) flags.
     pub(in crate::preflight) flags: i32,
-    /// The number of the pseudoterminal whose master this is.
+    /// The pseudoterminal's index, if the descriptor is a PTY master.
     pub(in crate::preflight) terminal: Option<u64>,
-    /// The files that an inotify descriptor watches: the device as `major:minor`, and the inode.
+    /// For an inotify descriptor, the device (`major:minor`) and inode of each watched file.
     pub(in crate::preflight) watched: BTreeSet<(String, u64)>,
     pub(in crate::preflight) deferring: Option<Deferring>,
     pub(in crate::preflight) is_unread_netlink: bool,
     pub(in crate::preflight) is_message_queue: bool,
-    /// Whether the file is a database that a move would break, see [`database`].
+    /// Whether the file is an SQLite database that a migration would break (see [`database`]).
     pub(in crate::preflight) is_database: bool,
 }
 
-/// What was found out about a socket.
+/// The facts collected about a socket.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::preflight) struct SocketFacts {
     pub(in crate::preflight) family: i32,
     pub(in crate::preflight) kind: i32,
     pub(in crate::preflight) protocol: i32,
-    /// Whether the kernel speaks another protocol on top of the socket's own.
+    /// Whether the socket has an upper layer protocol (`TCP_ULP`), such as kTLS.
     pub(in crate::preflight) is_layered: bool,
 }
 
-/// Everything that a process has open.
+/// Collects facts about all open file descriptors of a process.
 pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut Budget) -> io::Result<Vec<Descriptor>> {
     let owner = sockets::Owner::open(pid)?;
     let mut found = Vec::new();
     for entry in fs::read_dir(base.join("fd"))? {
         let entry = entry?;
         let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
-        // The descriptor has been closed meanwhile.
+        // Skip descriptors that were closed since they were listed.
         let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
             continue;
         };
@@ -80,7 +82,7 @@ pub(super) fn descriptors(pid: i32, base: &Path, budget: &mut Budget) -> io::Res
         let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
         let duplicate = if is_socket { owner.duplicate(fd)? } else { None };
         let duplicate = duplicate.as_ref();
-        // The number may stand for another kind of file by now.
+        // The descriptor number may have been reused for a non-socket by now.
         let socket = duplicate.and_then(|socket| socket_facts(socket).ok());
         found.push(Descriptor {
             fd,
@@ -122,12 +124,13 @@ fn is_readable(socket: &OwnedFd) -> bool {
     poll(&mut asked, Some(&Timespec::default())).is_ok() && asked[0].revents().contains(PollFlags::IN)
 }
 
-/// The file of one watch. The kernel keeps the minor number of a device in the lowest 20 bits.
+/// Parses the device and inode from an inotify line in fdinfo. The kernel stores the minor number in the low
+/// 20 bits of the device.
 fn watched(line: &str) -> Option<(String, u64)> {
     watches::inode(line).map(|(device, inode)| (format!("{}:{}", device >> 20, device & 0xf_ffff), inode))
 }
 
-/// A number in `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
+/// Parses a numeric field of `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).
 fn number(info: &str, name: &str) -> Option<u64> {
     field(info, name)?.parse().ok()
 }

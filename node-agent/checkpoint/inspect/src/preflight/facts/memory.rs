@@ -1,4 +1,4 @@
-//! Reads how much memory a process has, how much of that it shares, and the container's limit.
+//! Reads the private and shared memory usage of a process, and the container's memory limit.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -6,26 +6,27 @@ use std::{fs, io};
 use crate::preflight::target::kibibytes;
 use checkpoint_process::bounded;
 
-/// How much memory one process has.
+/// The memory usage of one process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::preflight) struct Memory {
-    /// How many bytes are in the process's own pages. The process may share some of these pages with its parent or children
-    /// since a fork. A restore makes a copy of such a page for each process.
+    /// Anonymous memory in bytes, including pages shared copy-on-write since a fork. A restore gives each
+    /// process its own copy of such pages.
     pub(in crate::preflight) own_bytes: u64,
-    /// The process's share of mapped files, in bytes.
+    /// The process's proportional share (PSS) of mapped files, in bytes.
     pub(in crate::preflight) file_bytes: u64,
-    /// The process's share of shared memory and of mapped files on a tmpfs, in bytes.
+    /// The process's proportional share (PSS) of shared memory and mapped tmpfs files, in bytes.
     pub(in crate::preflight) shared_bytes: u64,
-    /// How many bytes of `shared_bytes` have no file on a mount, so that only the checkpoint carries them.
+    /// The part of `shared_bytes` that isn't backed by a file on a mount, and so must be stored in the
+    /// checkpoint.
     pub(in crate::preflight) nameless_bytes: u64,
 }
 
-/// The kernel's names for shared memory that isn't a file on a mount.
+/// Pathname prefixes in `smaps` of shared memory that isn't backed by a file on a mount.
 const NAMELESS: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "[anon_shmem:"];
 
 impl Memory {
-    /// Reads how much memory a process has (proc_pid_smaps(5)). If the process is ending, only its status tells. That
-    /// counts a page for each process that has it.
+    /// Reads the memory usage of a process (proc_pid_smaps(5)). For an exiting process, falls back to the RSS
+    /// in `status`, which counts a shared page once per process.
     pub(super) fn of(base: &Path, status: &str) -> Self {
         let Ok(rollup) = fs::read_to_string(base.join("smaps_rollup")) else {
             return Self::from(status, ["RssAnon:", "RssFile:", "RssShmem:"]);
@@ -43,13 +44,13 @@ impl Memory {
         Self { own_bytes, file_bytes, shared_bytes, nameless_bytes: 0 }
     }
 
-    /// How many bytes the process needs at a target.
+    /// Returns the number of bytes that the process needs on a target node.
     pub(in crate::preflight) fn total(&self) -> u64 {
         self.own_bytes + self.file_bytes + self.shared_bytes
     }
 }
 
-/// The process's share of mapped shared memory without a file, in bytes.
+/// Sums the proportional set size (PSS) of the shared mappings that have no file on a mount, in bytes.
 fn nameless(smaps: &str) -> u64 {
     let (mut total, mut counts) = (0, false);
     for line in smaps.lines() {
@@ -63,16 +64,17 @@ fn nameless(smaps: &str) -> u64 {
     total
 }
 
-/// The container's limit of memory in bytes. `dir` is its cgroup in the hierarchy that has the freezer.
+/// Reads the container's memory limit in bytes. `dir` is the container's cgroup in the freezer hierarchy.
 pub(in crate::preflight) fn limit(init: i32, dir: &Path) -> io::Result<Option<u64>> {
     let v2 = dir.join("memory.max");
     let file = if v2.exists() { Some(v2) } else { v1_limit(init)? };
     let Some(file) = file else { return Ok(None) };
-    // The text `max` is no number, and means that there is no limit.
+    // The value `max` means unlimited and parses to `None`.
     Ok(fs::read_to_string(file)?.trim().parse().ok())
 }
 
-/// The file with a process's limit, on a machine with a memory hierarchy of cgroup v1 (cgroups(7)).
+/// Returns the path of a process's memory limit file, if the node uses the cgroup v1 memory controller
+/// (cgroups(7)).
 fn v1_limit(pid: i32) -> io::Result<Option<PathBuf>> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;

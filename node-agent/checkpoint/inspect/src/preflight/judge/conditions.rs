@@ -1,12 +1,13 @@
-//! Decides from the facts which processes are in a condition that prevents a move. Pure.
+//! Evaluates the collected facts for process conditions that block a migration. Does no I/O.
 
 use crate::preflight::deferred::DEFER_SECONDS_MAX;
 use crate::preflight::facts::{Descriptor, Facts, Process};
 use crate::preflight::report::{Blocker, Condition};
 
-/// How many signals may be queued.
+/// Maximum number of queued signals per user that still allows a migration.
 pub(in crate::preflight) const QUEUED_SIGNALS_MAX: u64 = 10_000;
-/// How many free descriptors a process needs. CRIU opens three in it during a dump, and a restore needs one more.
+/// Number of free file descriptors that a process needs. CRIU opens three in the process during a dump, and a
+/// restore needs one more.
 const FREE_DESCRIPTORS_MIN: u64 = 4;
 
 pub(super) fn conditions(process: &Process, facts: &Facts) -> Vec<Blocker> {
@@ -36,12 +37,13 @@ fn no_descriptors(process: &Process) -> Option<Condition> {
     (taken as u64 + FREE_DESCRIPTORS_MIN > limit).then_some(Condition::NoDescriptors(limit))
 }
 
-/// The kernel ends the watch of a deleted file when nobody uses the file any more. So the file is looked for among the open ones.
+/// Detects an inotify watch on a deleted file. Only open files are searched, because the kernel removes such
+/// a watch once the file is no longer in use.
 fn deleted_watch(inotify: &Descriptor, facts: &Facts) -> Option<Condition> {
     if inotify.watched.is_empty() {
         return None;
     }
-    // A watch names the device of the mount. On an overlay, stat(2) may name another device.
+    // A watch reports the mount's device. On overlayfs, stat(2) may report a different one.
     let is_watched = |fd: &&Descriptor| {
         let mount = facts.mounts.iter().find(|mount| mount.id == fd.mount);
         mount.is_some_and(|mount| inotify.watched.contains(&(mount.device.clone(), fd.file.1)))

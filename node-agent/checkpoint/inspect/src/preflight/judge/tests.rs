@@ -27,7 +27,7 @@ fn open(link: &str) -> Descriptor {
     Descriptor { fd: 3, link: link.into(), mount: 7, file: (1, 1), ..Descriptor::default() }
 }
 
-/// Process 5 with something open; its container has one mount and no one else.
+/// Builds a container with one mount, an init process, and process 5 holding `descriptors`.
 fn container(descriptors: Vec<Descriptor>) -> Facts {
     let root = Mount { id: 7, point: "/".into(), kind: "overlay".into(), device: "0:40".into() };
     Facts {
@@ -65,7 +65,7 @@ fn descriptors() {
     for (refused, says) in [
         (
             "anon_inode:[io_uring]",
-            "process 5 (prog) uses a kernel object of type io_uring (descriptor 3): switch",
+            "process 5 (prog) uses a kernel object of type io_uring (fd 3): disable",
         ),
         ("anon_inode:[perf_event]", "type perf_event"),
         ("anon_inode:bpf-prog", "type bpf-prog"),
@@ -77,10 +77,10 @@ fn descriptors() {
     let semaphore = Descriptor { is_semaphore: true, ..open("anon_inode:[eventfd]") };
     check_descriptor(
         semaphore,
-        Some("process 5 (prog) uses an eventfd made with EFD_SEMAPHORE (descriptor 3): let"),
+        Some("process 5 (prog) uses an eventfd created with EFD_SEMAPHORE (fd 3): have"),
     );
     let elsewhere = |link| Descriptor { mount: 3, ..open(link) };
-    check_descriptor(elsewhere("/dev/pts/4"), Some("/dev/pts/4 open (descriptor 3), which is outside"));
+    check_descriptor(elsewhere("/dev/pts/4"), Some("/dev/pts/4 open (fd 3), which is outside"));
     check_descriptor(elsewhere("/memfd:jit (deleted)"), None);
 }
 
@@ -118,7 +118,7 @@ fn deleted_files() {
     check_descriptor(gone(256 << 20), None);
     check_descriptor(
         gone((256 << 20) + 1),
-        Some("the deleted file /tmp/big of 268435457 bytes, a ghost over"),
+        Some("the deleted file /tmp/big of 268435457 bytes, which exceeds"),
     );
     let mapping = |link: &str, deleted_bytes| Mapping { link: link.into(), deleted_bytes, device: None };
     let mut facts = container(vec![gone(300 << 20)]);
@@ -162,16 +162,16 @@ fn unix_sockets_whose_other_end_is_elsewhere() {
     let listener = UnixSocket { waiting: vec![50], ..UnixSocket::default() };
     let inside = [(3, 30), (4, 40), (5, 50), (6, 55), (7, 60), (8, 65)];
     let mut facts = container(inside.iter().map(|(fd, inode)| unix_socket(*fd, *inode)).collect());
-    // A pair; one that waits at a listener of the container; one whose other end has a name and is outside; one that
-    // waits at a listener outside.
+    // A socket pair, a client queued at a listener in the container, a socket with a named external peer, and
+    // a client queued at an external listener.
     let all =
         [(30, to(40)), (40, to(30)), (50, to(0)), (55, listener), (60, to(70)), (70, named), (65, to(0))];
     facts.unix = BTreeMap::from(all);
     check(
         &facts,
         &[
-            "(descriptor 7, /run/outside.sock) whose other end is outside",
-            "(descriptor 8, without an address) whose other end is outside",
+            "(fd 7, /run/outside.sock) whose peer is outside",
+            "(fd 8, unnamed) whose peer is outside",
         ],
     );
 }
@@ -188,10 +188,10 @@ fn connections_that_nobody_accepts() {
     let address = ([0, 0, 0, 0], 80).into();
     facts.waiting = vec![
         Waiting { address, connections: 4, inode: 33 },
-        // Of a process that has gone meanwhile.
+        // This listener's process has already exited.
         Waiting { address, connections: 1, inode: 34 },
     ];
-    check(&facts, &["process 5 (prog) doesn't accept the 4 connections that wait at 0.0.0.0:80"]);
+    check(&facts, &["process 5 (prog) is not accepting 4 pending connections on 0.0.0.0:80"]);
 }
 
 #[test]
@@ -200,24 +200,24 @@ fn locks_across_the_boundary() {
         let line = format!("1: FLOCK  ADVISORY  WRITE {holder} 08:00:{inode} 0 EOF");
         locks::Entry::parse(&line).expect("a lock")
     };
-    // Process 4002 has ended and left its lock to this one.
+    // Process 4002 has exited, and the container's process inherited its lock.
     let inherited = lock(4002, 80);
     let file = inherited.file;
     let mut facts = container(vec![Descriptor { file, locks: vec![inherited], ..open("/data/db.lock") }]);
     facts.locks = vec![lock(105, 80), lock(4000, 81), lock(4001, 80), inherited];
-    check(&facts, &["has /data/db.lock open, which process 4001 of the node has locked"]);
+    check(&facts, &["has /data/db.lock open, which is locked by host process 4001"]);
 }
 
 #[test]
 fn processes() {
     let with = |process: Process| Facts { processes: vec![sample(101), process], ..container(Vec::new()) };
     check(&with(sample(105)), &[]);
-    check(&with(Process { tracer: 55, ..sample(105) }), &["traced by process 55"]);
+    check(&with(Process { tracer: 55, ..sample(105) }), &["traced by host process 55"]);
     check(&with(Process { parent: 9, ..sample(105) }), &["from outside"]);
     check(&with(Process { session: 0, ..sample(105) }), &["from outside"]);
     check(&with(Process { parent: 9, ..sample(101) }), &[]);
     let namespaces = BTreeMap::from([("net".into(), 3), ("user".into(), 2)]);
-    check(&with(Process { namespaces, ..sample(105) }), &["a net namespace"]);
+    check(&with(Process { namespaces, ..sample(105) }), &["its own net namespace"]);
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn memory_that_a_restore_makes_for_each_process() {
     check(
         &with(91, Some(200)),
         &[
-            "it would have 202 bytes of memory, over its limit of 200: pages that its processes share since a fork",
+            "the restored container would use 202 bytes of memory, exceeding its limit of 200 bytes, because pages shared",
         ],
     );
 }

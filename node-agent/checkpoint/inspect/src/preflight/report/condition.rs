@@ -1,4 +1,4 @@
-//! Conditions of a process in which it can't be moved.
+//! Process states that block a migration.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,81 +7,84 @@ use serde::{Deserialize, Serialize};
 
 use super::Name;
 
-/// A condition of a process in which it can't be moved.
+/// A state of a process that blocks a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Condition {
-    /// The container's first process has made this directory its root.
+    /// The container's init process has changed its root to this directory.
     ChangedRoot(PathBuf),
     /// The process shares its address space with another process.
     SharedMemory,
-    /// The process's main thread has exited, and other threads run on. CRIU can't save that.
+    /// The process's main thread has exited while other threads keep running, which CRIU can't checkpoint.
     MainThreadExited,
-    /// This other process of the container traces the process.
+    /// The process is being traced by the given process in the same container.
     TracedWithin(Name),
-    /// More than so many signals wait. CRIU's time to read them grows with the square of their number.
+    /// More than the given number of signals are queued. The time CRIU takes to read them grows
+    /// quadratically.
     QueuedSignals(u64),
-    /// This limit of open files leaves no room for the descriptors that CRIU opens in the process.
+    /// The given open file limit leaves too few free descriptors for those that CRIU opens in the process.
     NoDescriptors(u64),
-    /// The process watches this deleted file with inotify. CRIU needs a path for each watch.
+    /// The process has an inotify watch on this deleted file. CRIU needs a path for each watch.
     DeletedWatch(PathBuf),
-    /// The process has this database of SQLite open, on a file system whose inode numbers change in a move.
+    /// The process has this SQLite database open on a file system whose inode numbers change during a
+    /// migration.
     Database(PathBuf),
-    /// A client has connected to this port and sent nothing, and the listener lets the kernel keep such clients for long.
+    /// A client has connected to this port without sending data, and the listener's `TCP_DEFER_ACCEPT` period
+    /// is too long to wait out.
     SilentClient(u16),
-    /// The process hasn't received all that a local peer had sent before the peer closed its socket. The number is the
-    /// process's descriptor.
+    /// The socket with this descriptor number hasn't received all the data that a local peer sent before
+    /// closing.
     ClosedSender(i32),
 }
 
-/// What follows the name of the process in a sentence.
+/// Formats the condition as a phrase that follows the process name.
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ChangedRoot(root) => write!(f, "has changed its root to {}", root.display()),
-            Self::SharedMemory => f.write_str("shares all of its memory with another process (CLONE_VM)"),
+            Self::ChangedRoot(root) => write!(f, "has changed its root directory to {}", root.display()),
+            Self::SharedMemory => f.write_str("shares its address space with another process (CLONE_VM)"),
             Self::MainThreadExited => {
-                f.write_str("runs on although its main thread has exited (pthread_exit)")
+                f.write_str("is still running after its main thread exited (pthread_exit)")
             }
-            Self::TracedWithin(tracer) => write!(f, "is being traced by {tracer} of the container"),
+            Self::TracedWithin(tracer) => write!(f, "is being traced by {tracer} in the same container"),
             Self::QueuedSignals(most) => {
-                write!(f, "has queued signals, and its user has more than {most} of them")
+                write!(f, "has pending signals, and its user has more than {most} signals queued")
             }
             Self::NoDescriptors(limit) => {
-                write!(f, "is at or near its limit of {limit} open files, and CRIU must open some in it")
+                write!(f, "is at or near its limit of {limit} open files, leaving too few file descriptors for CRIU")
             }
-            Self::DeletedWatch(path) => write!(f, "watches the deleted file {}", path.display()),
+            Self::DeletedWatch(path) => write!(f, "has an inotify watch on the deleted file {}", path.display()),
             Self::Database(path) => write!(
                 f,
-                "has the SQLite database {} open outside of a volume, where a move changes its inode number",
+                "has the SQLite database {} open outside a volume, where a migration would change its inode number",
                 path.display()
             ),
             Self::SilentClient(port) => {
-                write!(f, "has a silent client at port {port} that the kernel keeps back (TCP_DEFER_ACCEPT)")
+                write!(f, "has an idle client on port {port} whose handshake is deferred (TCP_DEFER_ACCEPT)")
             }
             Self::ClosedSender(fd) => {
-                write!(f, "hasn't received all data of a local TCP peer that is closed (descriptor {fd})")
+                write!(f, "has not received all data from a local TCP peer that has closed (fd {fd})")
             }
         }
     }
 }
 
 impl Condition {
-    /// What the user can do about the condition.
+    /// Tells the user how to resolve the condition.
     pub(super) fn advice(&self) -> &'static str {
         match self {
-            Self::ChangedRoot(_) => "start the program as a child of a shell, or of an init such as tini",
-            Self::SharedMemory => "wait until one of them has ended, or let the program use threads",
-            Self::MainThreadExited => "let the main thread wait for the others",
+            Self::ChangedRoot(_) => "run the application as a child of a shell or of an init such as tini",
+            Self::SharedMemory => "wait for one of the processes to exit, or have the application use threads",
+            Self::MainThreadExited => "have the main thread wait for the other threads",
             Self::TracedWithin(_) => "detach the debugger",
-            Self::QueuedSignals(_) => "let the program take its signals",
+            Self::QueuedSignals(_) => "have the application handle its pending signals",
             Self::NoDescriptors(_) => {
-                "raise the limit, or wait for the process (sshd has one until a login is over)"
+                "raise the limit, or wait for the process to exit (sshd runs such a process during each login)"
             }
-            Self::DeletedWatch(_) => "let the program close the file, or end the watch",
-            Self::Database(_) => "keep the database in a volume",
-            Self::SilentClient(_) => "try again later, or let the program defer for at most 30 seconds",
-            Self::ClosedSender(_) => "let the program read the data, or close the connection",
+            Self::DeletedWatch(_) => "have the application close the file or remove the watch",
+            Self::Database(_) => "store the database on a volume",
+            Self::SilentClient(_) => "try again later, or set TCP_DEFER_ACCEPT to at most 30 seconds",
+            Self::ClosedSender(_) => "have the application read the data or close the connection",
         }
     }
 }

@@ -1,53 +1,50 @@
-//! Objects that CRIU can't make again.
+//! Kernel objects that CRIU can't checkpoint and restore.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// An object that a process uses, and that CRIU can't make again.
+/// A kernel object that a process uses and that CRIU can't checkpoint and restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum Object {
-    /// A kernel object without a name.
+    /// An anonymous inode of an unsupported type.
     Kernel {
-        /// The kind, for example `io_uring`.
+        /// The inode's type, such as `io_uring`.
         kind: String,
     },
-    /// A socket, described by the numbers of socket(2).
+    /// An unsupported socket, identified by its socket(2) arguments.
     Socket {
-        /// The address family.
         family: i32,
-        /// The type.
+        /// The socket type, such as `SOCK_STREAM`.
         kind: i32,
-        /// The protocol.
         protocol: i32,
     },
-    /// A device.
+    /// A device file that CRIU can't reopen or map.
     Device {
-        /// The path of the device file.
         path: String,
     },
-    /// An eventfd made with `EFD_SEMAPHORE`. CRIU would make one without that flag.
+    /// An eventfd created with `EFD_SEMAPHORE`. CRIU would restore it without that flag.
     Semaphore,
-    /// A TCP socket on which the kernel speaks another protocol (`TCP_ULP`). CRIU would make a socket without it.
+    /// A TCP socket with an upper layer protocol (`TCP_ULP`). CRIU would restore the socket without that
+    /// protocol.
     Layered,
-    /// A pipe made with `O_DIRECT`, which keeps the borders between writes.
+    /// A pipe created with `O_DIRECT` (packet mode), which preserves write boundaries.
     PacketPipe,
-    /// A TCP socket. It is in the way only if it is mapped.
+    /// A TCP socket, which blocks a migration only if it is memory-mapped.
     TcpSocket,
-    /// A netlink socket with messages that nobody has read.
+    /// A netlink socket with unread messages.
     UnreadNetlink,
-    /// A pseudoterminal with a higher number than CRIU knows.
+    /// A pseudoterminal whose index is higher than CRIU supports.
     Terminal {
-        /// The number in `/dev/pts`.
+        /// The index under `/dev/pts`.
         number: u64,
     },
-    /// A queue of mq_overview(7).
+    /// A POSIX message queue (mq_overview(7)).
     MessageQueue {
-        /// The queue's name.
         name: String,
     },
-    /// Memory of memfd_secret(2), which no other process can read.
+    /// Memory from memfd_secret(2), which no other process can read.
     SecretMemory,
 }
 
@@ -59,44 +56,44 @@ impl fmt::Display for Object {
                 write!(f, "a socket of address family {family}, type {kind}, protocol {protocol}")
             }
             Self::Device { path } => write!(f, "the device {path}"),
-            Self::PacketPipe => f.write_str("a pipe made with O_DIRECT"),
+            Self::PacketPipe => f.write_str("a pipe created with O_DIRECT"),
             Self::TcpSocket => f.write_str("a TCP socket"),
             Self::UnreadNetlink => f.write_str("a netlink socket with unread messages"),
             Self::Terminal { number } => {
-                write!(f, "the terminal /dev/pts/{number}, whose number is too high")
+                write!(f, "the terminal /dev/pts/{number}, whose number is too high for CRIU")
             }
             Self::MessageQueue { name } => write!(f, "the POSIX message queue {name}"),
             Self::SecretMemory => f.write_str("secret memory (memfd_secret)"),
-            Self::Semaphore => f.write_str("an eventfd made with EFD_SEMAPHORE"),
+            Self::Semaphore => f.write_str("an eventfd created with EFD_SEMAPHORE"),
             Self::Layered => {
-                f.write_str("a TCP socket with a protocol of the kernel's on top (kTLS or another)")
+                f.write_str("a TCP socket with an upper layer protocol such as kTLS")
             }
         }
     }
 }
 
 impl Object {
-    /// What the user can do about it.
+    /// Tells the user how to stop this object from blocking the migration.
     pub(super) fn advice(&self) -> &'static str {
         match self {
             Self::Kernel { kind } if kind == "io_uring" => {
-                "switch io_uring off in the program (for Node.js and libuv: UV_USE_IO_URING=0)"
+                "disable io_uring in the application (for Node.js and libuv: UV_USE_IO_URING=0)"
             }
             Self::Socket { protocol: libc::IPPROTO_MPTCP, .. } => {
-                "switch MPTCP off in the program (for Go: GODEBUG=multipathtcp=0)"
+                "disable MPTCP in the application (for Go: GODEBUG=multipathtcp=0)"
             }
-            Self::TcpSocket => "switch receiving without a copy (TCP_ZEROCOPY_RECEIVE) off in the program",
-            Self::UnreadNetlink => "let the program read the messages, or close the socket",
-            Self::Semaphore | Self::PacketPipe => "let the program close it, or make it without that flag",
+            Self::TcpSocket => "disable zero-copy receive (TCP_ZEROCOPY_RECEIVE) in the application",
+            Self::UnreadNetlink => "have the application read the messages or close the socket",
+            Self::Semaphore | Self::PacketPipe => "have the application close it or create it without that flag",
             Self::Layered => {
-                "switch the kernel's TLS off in the program (for nginx: no ssl_conf_command Options KTLS)"
+                "disable kernel TLS in the application (for nginx: remove ssl_conf_command Options KTLS)"
             }
             Self::Kernel { .. }
             | Self::Socket { .. }
             | Self::Device { .. }
             | Self::Terminal { .. }
             | Self::MessageQueue { .. }
-            | Self::SecretMemory => "this can't be moved; let the program close it first",
+            | Self::SecretMemory => "this object cannot be migrated, so the application must close it first",
         }
     }
 }

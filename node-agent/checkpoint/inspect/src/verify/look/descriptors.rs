@@ -1,4 +1,4 @@
-//! What each descriptor of a process leads to, and what the kernel says of it (proc_pid_fdinfo(5)).
+//! Records the target and fdinfo (proc_pid_fdinfo(5)) of each file descriptor of a process.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use crate::verify::container::{ProcDir, Process};
 use crate::verify::snapshot::{OBJECT, Snapshot, Subject};
 use checkpoint_fixups::locks::Entry;
 
-/// The flags of open(2) that still mean something when a file is open.
+/// The open(2) flags that remain meaningful after a file is opened.
 const LASTING_FLAGS: i32 = libc::O_ACCMODE
     | libc::O_APPEND
     | libc::O_ASYNC
@@ -22,10 +22,10 @@ const LASTING_FLAGS: i32 = libc::O_ACCMODE
 /// The events that epoll adds to each watch. A one-shot watch loses them when it fires, and CRIU adds them again.
 const ALWAYS_WATCHED: u32 = (libc::EPOLLERR | libc::EPOLLHUP).cast_unsigned();
 
-/// The kinds of namespaces (namespaces(7)).
+/// The namespace types (namespaces(7)).
 const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
 
-/// Notes the descriptors `fds`. Returns those whose objects have more to tell.
+/// Records the descriptors `fds` and returns the objects that need further inspection.
 pub(super) fn note(
     process: Process,
     dir: &ProcDir,
@@ -45,7 +45,8 @@ pub(super) fn note(
             OBJECT,
             numbered.or(namespace.as_deref()).unwrap_or(&link),
         );
-        // A terminal that was opened by `TIOCGPTPEER` shows that call's `O_CLOEXEC` for ever, whatever its descriptor has.
+        // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of the
+        // descriptor's actual flag.
         let lasting =
             if link.starts_with("/dev/pts/") { LASTING_FLAGS & !libc::O_CLOEXEC } else { LASTING_FLAGS };
         let info = infos.read(&name)?;
@@ -56,14 +57,14 @@ pub(super) fn note(
     Ok(objects)
 }
 
-/// Describes a link such as `net:[4026532288]` without its inode number, which is another one on the target.
+/// Describes a link such as `net:[4026532288]` without its inode number, which differs on the target.
 fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
     let (kind, _) = link.split_once(":[").filter(|(kind, _)| NAMESPACES.contains(kind))?;
     let is_own = dir.link(&format!("ns/{kind}")).is_ok_and(|own| own == link);
     Some(format!("{} {kind} namespace", if is_own { "its own" } else { "another" }))
 }
 
-/// Returns the descriptor's flags.
+/// Records the facts in a descriptor's fdinfo and returns the descriptor's flags.
 fn note_info(subject: Subject, info: &str, lasting: i32, into: &mut Snapshot) -> i32 {
     let mut flags = 0;
     for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
@@ -78,7 +79,7 @@ fn note_info(subject: Subject, info: &str, lasting: i32, into: &mut Snapshot) ->
                 Entry::parse(value).iter().for_each(|held| into.note(Row::Locks, subject, held.lock, "held"))
             }
             "eventfd-count" | "sigmask" => into.note(Row::Events, subject, name, value),
-            // Older kernels don't tell this, so "no" is left out.
+            // Older kernels don't report this field, so record it only when it is set.
             "eventfd-semaphore" if value != "0" => into.note(Row::Events, subject, name, value),
             "tfd" => note_epoll(subject, value, into),
             "inotify wd" => note_inotify(subject, value, into),
@@ -90,7 +91,8 @@ fn note_info(subject: Subject, info: &str, lasting: i32, into: &mut Snapshot) ->
     flags
 }
 
-/// Parses `9 events: 19 data: 74253d25 pos:0 ino:61af sdev:7`. The first number may be of a descriptor that is closed.
+/// Records an epoll watch from a line like `9 events: 19 data: 74253d25 pos:0 ino:61af sdev:7`. The first
+/// number may refer to a closed descriptor.
 fn note_epoll(subject: Subject, watch: &str, into: &mut Snapshot) {
     let mut values = watch.split_ascii_whitespace().skip(2).step_by(2);
     let events = values.next().and_then(|events| u32::from_str_radix(events, 16).ok()).unwrap_or(0);
@@ -98,12 +100,12 @@ fn note_epoll(subject: Subject, watch: &str, into: &mut Snapshot) {
     into.note(Row::Events, subject, format_args!("the watch with data {data}"), events & !ALWAYS_WATCHED);
 }
 
-/// Parses `3 ino:9e7e sdev:800013 mask:800afce ignored_mask:0`.
+/// Records an inotify watch from a line like `3 ino:9e7e sdev:800013 mask:800afce ignored_mask:0`.
 fn note_inotify(subject: Subject, watch: &str, into: &mut Snapshot) {
     let mut fields = watch.split(' ');
     let number = fields.next().unwrap_or_default();
     let mask = fields.find_map(|field| u32::from_str_radix(field.strip_prefix("mask:")?, 16).ok());
-    // CRIU loses this flag, which only spares a program some events. .NET always sets it.
+    // CRIU loses `IN_EXCL_UNLINK`, which only suppresses some events. .NET always sets it.
     let mask = mask.unwrap_or(0) & !libc::IN_EXCL_UNLINK;
     into.note(Row::Events, subject, format_args!("watch {number}"), format_args!("mask {mask:x}"));
 }

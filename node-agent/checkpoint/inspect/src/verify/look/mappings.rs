@@ -1,5 +1,5 @@
-//! The mappings of a process (proc_pid_smaps(5)). The kernel splits and joins them as it likes, so neighbours that a program
-//! can't tell apart count as one.
+//! Records the memory mappings of a process (proc_pid_smaps(5)). The kernel splits and merges mappings
+//! freely, so adjacent ones that an application can't distinguish count as one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,14 +11,16 @@ use crate::verify::snapshot::{Snapshot, Subject};
 use checkpoint_process::ranges::PAGE_BYTES;
 use checkpoint_process::vmas::{self, NAMES};
 
-/// The flags that a program sets and relies on, by mmap(2), mlock(2) and madvise(2). The others are the kernel's books, or belong to
-/// the tracking of pages.
+/// The `VmFlags` that an application sets through mmap(2), mlock(2) and madvise(2) and relies on. The others
+/// are kernel bookkeeping or belong to dirty page tracking.
 const COMPARED: &str = "rd wr ex ms gd lo sr rr dc ht wf dd hg nh mg";
 const GROWS_DOWN: u64 = 1 << 8;
-/// Of the mappings without a file, only the kernel's own have this flag (`de`), such as the vDSO.
+/// `VM_DONTEXPAND` (`de`). Among mappings without a file, only kernel-created ones such as the vDSO have this
+/// flag.
 const NOT_EXPANDING: u64 = 1 << 18;
 
-/// The names of mapped files, by [`vmas::Mapping::path`]. The processes of a container mostly map the same files.
+/// A cache of mapped file names, keyed by [`vmas::Mapping::path`]. The processes of a container mostly map
+/// the same files.
 #[derive(Default)]
 pub(super) struct Files(Mutex<BTreeMap<u64, Arc<str>>>);
 
@@ -27,9 +29,9 @@ struct Mapping {
     start: u64,
     end: u64,
     flags: u64,
-    /// The file, and the offset in it.
+    /// The mapped file's name and the offset into the file.
     file: Option<(Arc<str>, u64)>,
-    /// Whether it is the vDSO, or another mapping that the kernel has made.
+    /// Whether the kernel created the mapping, as it does for the vDSO.
     is_kernels: bool,
 }
 
@@ -65,12 +67,14 @@ impl Files {
     }
 }
 
-/// A file's name without its directory, which may be mounted at several places. CRIU makes a memfd of shared anonymous memory.
+/// Returns a file's name without its directory, which may be mounted at several paths. A memfd counts as a
+/// deleted file, because CRIU restores shared anonymous memory as a memfd.
 fn last_part(path: &str) -> &str {
     if path.starts_with("/memfd:") { ProcDir::DELETED } else { path.rsplit('/').next().unwrap_or(path) }
 }
 
-/// Each mapping begins with a line such as `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`, and ends with its flags.
+/// Parses `smaps`, where each mapping starts with a line like `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh` and
+/// ends with its flags.
 fn parse(smaps: &str) -> Vec<vmas::Mapping> {
     let hex = |digits| u64::from_str_radix(digits, 16).ok();
     let begin = |line| {
@@ -88,7 +92,7 @@ fn parse(smaps: &str) -> Vec<vmas::Mapping> {
     let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
     let all =
         smaps.lines().filter_map(begin).zip(flags).map(|(begun, flags)| vmas::Mapping { flags, ..begun });
-    // The page of `[vsyscall]` is at an address of the kernel's.
+    // Skip `[vsyscall]`, which is at a kernel address.
     all.filter(|mapping| mapping.start.cast_signed() >= 0).collect()
 }
 
@@ -98,8 +102,9 @@ fn bits(flags: &str) -> u64 {
     places.fold(0, |bits, place| bits | 1 << place)
 }
 
-/// The source leaves out the kernel's mappings, because the target's kernel may have others. The target lists them: a task keeps
-/// the vDSO of its first kernel as ordinary memory on other kernels, and CRIU makes it the real one again when the task returns.
+/// Merges adjacent mappings and, on the source, drops kernel-created ones, which may differ on the target.
+/// The target keeps them: a task's original vDSO becomes ordinary memory on other kernels, and CRIU turns it
+/// back into the real vDSO when the task returns.
 fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
     all.retain(|mapping| side == Side::Target || !mapping.is_kernels);
     all.dedup_by(|next, last| last.goes_on_with(next).then(|| last.end = next.end).is_some());
@@ -117,7 +122,7 @@ impl Mapping {
 
 impl fmt::Display for Mapping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A stack grows when CRIU uses it.
+        // Omit the size of a stack, which grows when CRIU uses it.
         match self.flags & GROWS_DOWN {
             0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
             _ => f.write_str("a stack")?,
@@ -173,7 +178,7 @@ mod tests {
         assert_eq!(said(Side::Source, true), ["8K rd wr"]);
     }
 
-    /// One node of a move may have the shortcut, and the other not.
+    /// One node in a migration may use the BPF iterator while the other falls back to `smaps`.
     #[test]
     fn the_shortcut_says_what_smaps_says() {
         let mut shell = Command::new("sh");

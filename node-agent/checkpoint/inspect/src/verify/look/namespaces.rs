@@ -1,4 +1,4 @@
-//! What a container has in its namespaces, whether or not a process uses it.
+//! Records the state of a container's namespaces, whether or not any process uses that state.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,16 +10,18 @@ use crate::verify::container::{Container, ProcDir};
 use crate::verify::snapshot::{Snapshot, Subject, words};
 use crate::verify::{Row, ipc};
 
-/// The options of a mount that restrict a program.
+/// The mount options that restrict an application.
 const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
 
-/// The directories whose files are sent with no tree. The second shows the POSIX message queues.
+/// Directories whose files aren't transferred with any file tree. `/dev/mqueue` lists the POSIX message
+/// queues.
 const UNSENT: [&str; 2] = ["/dev", "/dev/mqueue"];
 const FILES_MAX: usize = 1000;
 
 pub(in crate::verify) const LINK: &str = "a link to ";
 
-/// The calling thread stays in some of the container's namespaces, so it must end afterwards.
+/// Records the container's mounts, `/dev` entries, hostname and System V objects. The calling thread stays in
+/// the container's IPC and UTS namespaces, so it must exit afterwards.
 pub(super) fn enter_and_look(container: &Container) -> io::Result<Snapshot> {
     let mut seen = Snapshot::default();
     note_mounts(&ProcDir::of(container.init)?.read("mountinfo")?, &mut seen);
@@ -55,7 +57,7 @@ fn note_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()> 
             FileType::Symlink => {
                 format!("{LINK}{}", readlinkat(dir, entry.file_name(), [])?.as_bytes().escape_ascii())
             }
-            // CRIU binds the sockets again that are in use.
+            // CRIU rebinds the sockets that are in use.
             FileType::Socket => continue,
             _ => "there".to_owned(),
         };

@@ -1,4 +1,5 @@
-//! What only a duplicate of a descriptor tells: of pipes, sockets, terminals, deleted files, timers and inotify.
+//! Records the state that can only be read through a duplicated descriptor, for pipes, sockets, terminals,
+//! deleted files, timerfds and inotify.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,11 +23,11 @@ use crate::verify::{Row, timers};
 pub(in crate::verify) const INPUT_IS_OPEN: (&str, &str) = ("the input", "open");
 pub(super) const UNREAD_BYTES: &str = "the number of unread bytes";
 
-/// The major number of the slaves of pseudoterminals, and both numbers of `/dev/ptmx`.
+/// The major number of pseudoterminal slaves, followed by the major and minor number of `/dev/ptmx`.
 const PTY_SLAVES: u32 = 136;
 const PTY_MASTER: (u32, u32) = (5, 2);
 
-/// A descriptor of a process.
+/// Identifies a file descriptor by container PID and descriptor number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::verify) struct Holder {
     pub(in crate::verify) process: u32,
@@ -43,17 +44,17 @@ enum Kind {
     Timer { is_absolute: bool },
 }
 
-/// What a descriptor leads to.
+/// The kernel object that a file descriptor refers to.
 pub(super) struct Object {
     pub(super) holder: Holder,
     pub(super) stat: Stat,
     kind: Kind,
 }
 
-/// What is the same for all objects of a container.
+/// Container-wide data needed to inspect each open object.
 pub(super) struct Surroundings<'a> {
     pub(super) container: &'a Container,
-    /// The first descriptor of each socket, by the socket's inode.
+    /// The first descriptor of each socket, keyed by the socket's inode.
     pub(super) sockets: BTreeMap<u64, Holder>,
     pub(super) unix: BTreeMap<u64, UnixSocket>,
     pub(super) groups: Vec<Group>,
@@ -73,7 +74,8 @@ impl fmt::Display for Holder {
 }
 
 impl Object {
-    /// Nothing for a plain file, and for others of which `fdinfo` tells everything.
+    /// Classifies the object behind a descriptor. Returns `None` for regular files and other objects that
+    /// `fdinfo` fully describes.
     pub(super) fn of(holder: Holder, link: &str, info: &str, stat: Stat) -> Option<Self> {
         let device = (major(stat.st_rdev), minor(stat.st_rdev));
         let kind = match FileType::from_raw_mode(stat.st_mode) {
@@ -90,7 +92,7 @@ impl Object {
         Some(Self { holder, stat, kind })
     }
 
-    /// Device and inode, if they tell this object from others.
+    /// Returns the device and inode, if they uniquely identify this object.
     pub(super) fn identity(&self) -> Option<(u64, u64)> {
         matches!(self.kind, Kind::Pipe | Kind::Socket | Kind::Deleted)
             .then_some((self.stat.st_dev, self.stat.st_ino))
@@ -109,7 +111,7 @@ impl<'a> Surroundings<'a> {
 pub(super) fn note(object: &Object, around: &Surroundings<'_>, into: &mut Snapshot) -> io::Result<()> {
     let (subject, container) = (object.holder.subject(), around.container);
     let fd = container.fetch(subject)?;
-    // The object may have got its owner back since it was found.
+    // Stat again: the object's owner may have been restored since the object was listed.
     let stat = fstat(&fd)?;
     if object.identity().is_some() {
         let owner =
@@ -118,7 +120,7 @@ pub(super) fn note(object: &Object, around: &Surroundings<'_>, into: &mut Snapsh
     }
     match object.kind {
         Kind::Socket => sockets::note(object, &fd, around, into)?,
-        // The shim empties and fills these pipes.
+        // Skip the stdio pipes, which the shim drains and fills.
         Kind::Pipe if around.stdio.contains(&Some(stat.st_ino)) => {}
         Kind::Pipe => {
             into.note(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
@@ -151,7 +153,7 @@ pub(super) fn note(object: &Object, around: &Surroundings<'_>, into: &mut Snapsh
     Ok(())
 }
 
-/// A terminal that has been hung up tells nothing.
+/// Records a terminal's modes and window size. Records nothing for a terminal that has been hung up.
 fn note_terminal(subject: Subject, terminal: &OwnedFd, into: &mut Snapshot) {
     let (Ok(modes), Ok(size)) = (tcgetattr(terminal), tcgetwinsize(terminal)) else { return };
     let bits = [
@@ -164,7 +166,7 @@ fn note_terminal(subject: Subject, terminal: &OwnedFd, into: &mut Snapshot) {
     into.note(Row::Terminals, subject, "the size", format_args!("{}x{}", size.ws_col, size.ws_row));
 }
 
-/// What poll(2) says of a descriptor.
+/// Polls a descriptor for up to `wait` and returns the events that poll(2) reports.
 pub(in crate::verify) fn events(
     fd: BorrowedFd<'_>,
     wanted: PollFlags,

@@ -1,4 +1,4 @@
-//! What a process has as a whole.
+//! Records process-wide state, such as directories, resource limits and timers.
 
 use std::io;
 
@@ -9,10 +9,10 @@ use checkpoint_process::sys::sched;
 
 pub(in crate::verify) const COREDUMP_FILTER: &str = "coredump_filter";
 
-/// The filter of a process that has set none (core(5)).
+/// The default `coredump_filter` (core(5)).
 const USUAL_COREDUMP_FILTER: &str = "00000033";
 
-/// The resource limits, in the order of their numbers (getrlimit(2)).
+/// Resource limit names, indexed by their `RLIMIT_*` number (getrlimit(2)).
 pub(in crate::verify) const LIMITS: [&str; 16] = [
     "CPU",
     "FSIZE",
@@ -32,7 +32,7 @@ pub(in crate::verify) const LIMITS: [&str; 16] = [
     "RTTIME",
 ];
 
-/// Fields of `stat`, as proc_pid_stat(5) numbers them.
+/// Field numbers in `/proc/PID/stat`, as listed in proc_pid_stat(5).
 const TERMINAL: usize = 7;
 const FOREGROUND: usize = 8;
 const LAYOUT: [usize; 10] = [26, 27, 28, 45, 46, 47, 48, 49, 50, 51];
@@ -50,7 +50,7 @@ pub(super) fn note(
     for name in ["oom_score_adj", "personality"] {
         into.note(Row::Scheduling, subject, name, dir.read(name)?.trim());
     }
-    // A kernel that writes no core dumps has no such file.
+    // The file doesn't exist on kernels without core dump support.
     if let Some(filter) =
         dir.read(COREDUMP_FILTER).ok().filter(|filter| filter.trim() != USUAL_COREDUMP_FILTER)
     {
@@ -71,14 +71,15 @@ fn note_stat(container: &Container, subject: Subject, stat: &str, into: &mut Sna
     let field = |number: usize| after_name.get(number - 3).copied().unwrap_or_default();
     into.note(Row::Terminals, subject, "the controlling terminal", field(TERMINAL));
     let foreground = container.id_of(field(FOREGROUND).parse().unwrap_or(0));
-    // The job in the foreground may have ended a moment ago.
+    // The foreground job may have just exited.
     if foreground != 0 {
         into.note(Row::Terminals, subject, "the group in the foreground", foreground);
     }
     into.note(Row::Mappings, subject, "the place of code, data and arguments", words(LAYOUT.map(field)));
 }
 
-/// Each timer has four lines (proc_pid_timers(5)). The third ends in this machine's number for a thread.
+/// Records POSIX timers. Each has four lines (proc_pid_timers(5)); the third ends in a host TID, which is
+/// dropped.
 fn note_timers(subject: Subject, timers: &str, into: &mut Snapshot) {
     for [id, signal, notify, clock] in timers.lines().collect::<Vec<_>>().as_chunks().0 {
         let notify = notify.split('.').next().unwrap_or_default();
@@ -91,7 +92,8 @@ fn note_timers(subject: Subject, timers: &str, into: &mut Snapshot) {
     }
 }
 
-/// Children that have ended aren't in the cgroup, but their parent may still wait for them.
+/// Records the number of child processes. Zombie children aren't in the cgroup, but their parent may still
+/// wait for them.
 fn note_children(subject: Subject, dir: &ProcDir, into: &mut Snapshot) -> io::Result<()> {
     let threads = dir.below("task")?;
     let of = |tid| Ok(threads.read(&format!("{tid}/children"))?.split_ascii_whitespace().count());

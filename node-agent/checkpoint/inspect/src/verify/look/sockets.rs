@@ -1,4 +1,4 @@
-//! What a socket is, whom it talks to, and what waits in it.
+//! Records the type, peer and queued data of a socket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,13 +20,14 @@ use checkpoint_process::sys::{socket, unacknowledged_bytes};
 const KIND: &str = "family, type and protocol";
 pub(in crate::verify) const BACKLOG: &str = "the backlog";
 
-/// Events of poll(2), and what they mean.
+/// The poll(2) events that are recorded, each with its fact name.
 pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");
 const INPUT: (PollFlags, &str) = (PollFlags::IN, "something to read");
 const URGENT: (PollFlags, &str) = (PollFlags::PRI, "an urgent byte");
 const END: (PollFlags, &str) = (PollFlags::RDHUP, "the end of the input");
 
-/// Of `struct tcp_info`: how much is read, three states, and where a listener has its backlog.
+/// Constants for `struct tcp_info`: the number of bytes to read, three TCP states, and the index of the word
+/// that holds a listener's backlog.
 const INFO_BYTES: usize = 32;
 const ESTABLISHED: u8 = 1;
 const CLOSED: u8 = 7;
@@ -56,7 +57,7 @@ pub(super) fn note(
     }
 }
 
-/// Whether a descriptor was a TCP socket other than a listener.
+/// Returns whether the snapshot records a descriptor as a non-listening TCP socket.
 pub(in crate::verify) fn was_connection(had: &Snapshot, subject: Subject) -> bool {
     let is_tcp = |kind: &str| {
         [libc::AF_INET, libc::AF_INET6]
@@ -78,7 +79,7 @@ fn note_unix(
     if let Some(peer) = known.peer.and_then(|peer| around.sockets.get(&peer)) {
         into.note(Row::Sockets, subject, "the descriptor at the other end", peer);
     }
-    // A connection loses the name of the listener that has accepted it: the table says so.
+    // An accepted connection loses its listener's address, as documented in the compatibility table.
     if let Some(name) =
         known.name.as_ref().filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
     {
@@ -87,13 +88,14 @@ fn note_unix(
     }
     if socket.listens {
         into.note(Row::Sockets, subject, BACKLOG, known.backlog);
-        // The agent freezes at a moment without such clients. If one has slipped in, the server would take it for root.
+        // The agent freezes when no client is waiting to be accepted. If one slipped in, the server would see
+        // it as root, so record a fact that the target can't match.
         if !known.waiting.is_empty() && around.container.side == Side::Source {
             into.note(Row::Peers, subject, "the user of a client that waits to be accepted", "known");
         }
         return Ok(());
     }
-    // An empty datagram has no bytes to count.
+    // Poll as well, because an empty datagram has no bytes to count.
     note_events(socket, &[INPUT], subject, into)?;
     note_unread(socket, subject, into)
 }
@@ -108,7 +110,7 @@ fn note_tcp(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut Snapsh
             note_addresses((own, None), subject, into);
             into.note(Row::Sockets, subject, BACKLOG, u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]));
         }
-        // Within the task, data may flow on while the processes stand still.
+        // On a connection within the task, data may keep flowing while the processes are frozen.
         ESTABLISHED if is_local => {
             note_addresses((own, peer), subject, into);
             note_events(socket, &[URGENT], subject, into)?;
@@ -124,7 +126,8 @@ fn note_tcp(socket: &Socket<'_>, subject: Subject, side: Side, into: &mut Snapsh
             );
             note_unread(socket, subject, into)?;
         }
-        // The kernel goes on with a connection that begins or ends, so the source says nothing of it.
+        // The kernel keeps advancing a connection that is opening or closing, so the source records nothing
+        // about it.
         _ if side == Side::Target => note_addresses((own, peer), subject, into),
         _ => {}
     }

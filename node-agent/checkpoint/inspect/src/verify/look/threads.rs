@@ -1,4 +1,4 @@
-//! What each thread of a process has, and what its `status` says of the process (proc_pid_status(5)).
+//! Records per-thread state, and the process-wide fields of `/proc/PID/status` (proc_pid_status(5)).
 
 use std::io;
 
@@ -14,10 +14,11 @@ pub(in crate::verify) const PROCESSORS: &str = "the set of processors";
 pub(in crate::verify) const IO_PRIORITY: &str = "the I/O priority";
 pub(in crate::verify) const TIMER_SLACK: &str = "timerslack_ns";
 
-/// The timer slack of a thread that has asked for none.
+/// The default timer slack of a thread.
 const USUAL_TIMER_SLACK_NS: &str = "50000";
 
-/// The fields of `status` that are compared as they stand, for each thread and for each process.
+/// The `status` fields that are compared verbatim for each thread. The next list holds those for each
+/// process.
 const OF_THREAD: [(Row, &str); 8] = [
     (Row::Capabilities, "CapInh"),
     (Row::Capabilities, "CapPrm"),
@@ -35,7 +36,8 @@ const OF_PROCESS: [(Row, &str); 4] = [
     (Row::Signals, "SigCgt"),
 ];
 
-/// A thread that waits in one of these calls shows the call's signal mask instead of its own. The last is `io_pgetevents`.
+/// System calls during which a thread shows the call's temporary signal mask instead of its own. 333 is
+/// `io_pgetevents`.
 const CALLS_WITH_A_MASK: [i64; 6] = [
     libc::SYS_pselect6,
     libc::SYS_ppoll,
@@ -88,7 +90,8 @@ fn note_process(
     Ok(())
 }
 
-/// The files in `/proc/PID` belong to the process's user if it is dumpable, and else to root. For root that tells nothing.
+/// Records whether a process is dumpable. Files in `/proc/PID` belong to the process's user if it is, and to
+/// root otherwise, so the flag can't be determined for root.
 fn note_dumpable(
     container: &Container,
     subject: Subject,
@@ -122,7 +125,8 @@ fn inside(ids: &str, map: &IdMap) -> String {
     words(ids.split_ascii_whitespace().filter_map(|id| id.parse().ok()).map(|id| map.inside(id)))
 }
 
-/// Each pending signal is a fact of its own, because timers may add more. CRIU turns a pending `SIGSTOP` into a stop.
+/// Records each pending signal as a separate fact, because timers may add more. Skips `SIGSTOP`, which CRIU
+/// turns into a stopped state.
 fn note_pending(subject: Subject, pending: u64, into: &mut Snapshot) {
     for signal in (1..=64).filter(|signal| pending >> (signal - 1) & 1 == 1 && *signal != libc::SIGSTOP) {
         into.note(Row::Signals, subject, format_args!("signal {signal}"), "pending");

@@ -1,4 +1,4 @@
-//! Copies pages from the store into a process.
+//! Copies pages from the page store into a process with `UFFDIO_COPY`.
 
 use std::time::{Duration, Instant};
 
@@ -10,28 +10,29 @@ use checkpoint_process::sys::uffd::Stopped;
 
 use super::{ServeError, Server};
 
-/// How long the container may be short of memory. The kernel kills processes of the container meanwhile.
+/// How long the pager retries while the container is out of memory. This gives the OOM killer time to free
+/// some.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How an attempt to fill pages ended.
+/// The outcome of an attempt to fill pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The pages are there.
+    /// The pages are present.
     There,
-    /// The kernel has something to report first.
+    /// A pending userfaultfd event must be read first.
     Again,
-    /// Some of the pages aren't ours any more, or don't lie in one mapping.
+    /// Some of the pages are no longer registered, or they span several mappings.
     Apart,
-    /// The process has ended, or has become another program.
+    /// The process has exited or called `exec`.
     Gone,
-    /// The container has no memory left.
+    /// The container is out of memory.
     Short,
-    /// The kernel refuses the pages for a reason that should not exist.
+    /// The kernel returned an unexpected error.
     Broken,
 }
 
 impl Server<'_> {
-    /// Copies page by page. Pages that aren't ours any more are left out.
+    /// Copies an extent page by page, skipping pages that are no longer registered.
     pub(super) fn copy_singly(&mut self, at: usize, extent: Extent) -> Result<Verdict, ServeError> {
         for page in pages(extent.span) {
             match self.copy(at, extent.within(page))? {
@@ -43,7 +44,7 @@ impl Server<'_> {
         Ok(Verdict::There)
     }
 
-    /// Copies pages from the store, as far as the kernel accepts them.
+    /// Copies an extent from the store into a process, stopping at the first page that the kernel rejects.
     pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<Verdict, ServeError> {
         let client = &mut self.clients[at];
         let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());
@@ -56,7 +57,7 @@ impl Server<'_> {
             let from = usize::try_from(start - extent.span.start).unwrap_or_default();
             let (done, result) = match client.uffd.copy(start, &buffer[from..]) {
                 Ok(()) => (end - start, Verdict::There),
-                // The kernel has accepted some of the pages. The next attempt tells why it has stopped.
+                // Partial copy. The next attempt returns the error that stopped it.
                 Err(Stopped { done, .. }) if done > 0 => (done, Verdict::There),
                 Err(Stopped { cause: Errno::EXIST, .. }) => (PAGE_BYTES, Verdict::There),
                 Err(Stopped { cause, .. }) => (0, judge(cause)),
@@ -90,7 +91,7 @@ fn pages(span: Span) -> impl Iterator<Item = Span> {
         .map(|page| Span { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES })
 }
 
-/// What an error of `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` means (ioctl_userfaultfd(2)).
+/// Classifies an error from `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` (ioctl_userfaultfd(2)).
 pub(super) fn judge(cause: Errno) -> Verdict {
     match cause {
         Errno::EXIST => Verdict::There,

@@ -1,4 +1,4 @@
-//! Receives what happens meanwhile: which pages threads wait for, and what processes do with their memory.
+//! Reads userfaultfd events: page faults, forks and changes to mappings.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -13,25 +13,25 @@ use checkpoint_process::sys::uffd::Message;
 use super::super::space::Change;
 use super::{Client, Pause, ServeError, Server};
 
-/// With fewer processes than this, nobody looks which of them have ended.
+/// Minimum number of address spaces before the pager checks for exited processes.
 pub(super) const MANY: usize = 32;
 
-/// How much the pager may grow for any container.
+/// Baseline allowance for the growth of the pager's memory, regardless of container size.
 const GROWTH_BYTES: u64 = 256 << 20;
 
-/// How much memory a pager may use that begins now. Each missing page may become an extent of its own, which takes less than a
-/// 64th of the page's size.
+/// Returns the memory budget for a pager that starts now. In the worst case each missing page becomes its own
+/// extent, which takes less than 1/64 of the page size.
 pub(super) fn memory_budget(missing_bytes: u64) -> u64 {
     peak_bytes() + GROWTH_BYTES + missing_bytes / 64
 }
 
-/// The most memory that this process has used so far.
+/// Returns the peak RSS of the current process.
 fn peak_bytes() -> u64 {
     getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.max_rss().unsigned_abs() << 10)
 }
 
 impl Server<'_> {
-    /// Receives the messages of the kernel, the shim and an agent. Waits a little for them if there is nothing else to do.
+    /// Polls for and processes messages from the kernel, the shim and the agent, waiting up to `pause`.
     pub(super) fn listen(&mut self, pause: Pause) -> Result<(), ServeError> {
         let wanted = |client: &Client| if client.stuck { PollFlags::empty() } else { PollFlags::IN };
         let clients = self.clients.iter();
@@ -48,7 +48,7 @@ impl Server<'_> {
         let ready: Vec<usize> = (0..clients).filter(is_ready).collect();
         drop(fds);
         if said == 0 && pause == Pause::Long {
-            // No message has come. This is the time to look at everything that is left.
+            // The pager is idle, so rescan the remaining pages from the start.
             for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
                 (client.cursor, client.is_cursor_stale) = (0, false);
             }
@@ -58,9 +58,8 @@ impl Server<'_> {
         ready.into_iter().try_for_each(|at| self.read(at))
     }
 
-    /// Reads what the kernel says of one address space. If there is no descriptor for a forked child, the message stays
-    /// unread, and the process that has forked waits. There will be a descriptor when other processes have ended or have
-    /// all their memory.
+    /// Reads the userfaultfd events of one address space. If no file descriptor is free for a forked child,
+    /// the event stays unread and the parent blocks, until other processes exit or are completely filled.
     fn read(&mut self, at: usize) -> Result<(), ServeError> {
         let read = self.clients[at].uffd.read();
         self.clients[at].stuck = read.as_ref().is_err_and(lacks_descriptor);
@@ -87,7 +86,7 @@ impl Server<'_> {
             }
             Message::Forked(uffd) => {
                 client.shares = true;
-                // The child comes last: most children become another program before their turn comes.
+                // Fill the child last, because most children call `exec` before their turn.
                 let (space, cursor, is_cursor_stale) =
                     (client.space.clone(), client.cursor, client.is_cursor_stale);
                 self.clients.push(Client { cursor, is_cursor_stale, ..Client::new(uffd, space, true) });
@@ -98,11 +97,12 @@ impl Server<'_> {
         }
     }
 
-    /// Finds out which processes have ended. The kernel doesn't tell it, and each of them keeps a descriptor.
+    /// Marks the address spaces of exited processes as gone. The kernel sends no event for that, and each one
+    /// holds a file descriptor.
     fn prune(&mut self) {
         self.clients.iter_mut().for_each(|client| client.gone = client.gone || client.uffd.has_ended());
         let alive = self.clients.iter().filter(|client| !client.gone).count();
-        // This way each new process causes only a few looks.
+        // Doubling the threshold keeps the amortized cost per new process constant.
         self.many = self.clients.len().max(2 * alive).max(MANY);
     }
 }

@@ -1,46 +1,45 @@
-//! What is moved, over which link, and how long it may take.
+//! The migration benchmark's cases (memory size, dirty rate, link speed) and their thresholds.
 
 use std::time::Duration;
 
-/// One kind of migration.
+/// One combination of memory size, dirty rate and link speed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Case {
-    /// Memory of the program.
+    /// Memory size of the application, in MiB.
     pub(crate) mib: u32,
-    /// How fast it changes it.
     pub(crate) rate: Rate,
-    /// The link's rate as tc(8) writes it; none: as fast as the machine.
+    /// Link rate in tc(8) syntax. `None` means unlimited.
     pub(crate) link: Option<&'static str>,
 }
 
-/// How fast a program changes its memory.
+/// The rate at which the application dirties its memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rate {
-    /// Only what serving its client changes.
+    /// Only the pages dirtied by serving the client.
     Idle,
-    /// 50 * 10^6 bytes per second, all over its memory.
+    /// 50 * 10^6 bytes per second, spread over all of the application's memory.
     FiftyMegabytes,
 }
 
-/// The most that a figure may be.
+/// An upper limit for a metric.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Bar {
     pub(crate) figure: String,
     pub(crate) most: f64,
-    /// What is told when it is more.
+    /// The breakdown to print when the threshold is exceeded.
     pub(crate) story: Story,
 }
 
-/// What tells why a bar was missed.
+/// The diagnostic output that explains an exceeded threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Story {
-    /// The steps of both sides, down to CRIU's log.
+    /// Step durations on source and target, plus an analysis of CRIU's logs.
     Steps,
-    /// The steps beside those of the smallest program, down to CRIU's log.
+    /// Step durations compared with the 16 MiB case, plus an analysis of CRIU's logs.
     BesideSmallest,
-    /// Stall and freeze of the same moves.
+    /// Downtime and freeze time of individual migrations.
     Pairs,
-    /// What is in the memory of our processes.
+    /// Memory usage of the agents and shims.
     Memory,
 }
 
@@ -53,16 +52,17 @@ impl Rate {
     }
 }
 
-/// Memory alone must not make a stall longer: the figure for that.
+/// Name of the metric for the extra downtime of 1 GiB over 16 MiB. Memory size alone must not increase
+/// downtime.
 pub(crate) const OVER_SMALLEST: &str = "migrate.stall.1GiB_over_16MiB.p50";
 
 impl Case {
-    /// What 1 GiB is compared with.
+    /// The reference case that 1 GiB is compared with.
     pub(crate) const SMALLEST: Case = Case { mib: 16, rate: Rate::Idle, link: None };
-    /// What must take about as long as the smallest.
+    /// The 1 GiB case, whose downtime must be close to that of the smallest case.
     pub(crate) const LARGE: Case = Case { mib: 1024, rate: Rate::Idle, link: None };
 
-    /// All of them, the small ones first.
+    /// Returns all cases, smallest first.
     pub(crate) fn all() -> Vec<Case> {
         let mut all = Vec::new();
         for mib in [16, 256, 1024, 4096] {
@@ -73,7 +73,7 @@ impl Case {
         all
     }
 
-    /// `1GiB.50MBps.1gbit`.
+    /// Returns a name such as `1GiB.50MBps.1gbit`.
     pub(crate) fn name(self) -> String {
         let size =
             if self.mib < 1024 { format!("{}MiB", self.mib) } else { format!("{}GiB", self.mib / 1024) };
@@ -84,18 +84,20 @@ impl Case {
         format!("{size}.{rate}.{}", self.link.unwrap_or("unlimited"))
     }
 
-    /// How often plain CRIU moves it, if it is measured beside it: it has no link, and doesn't care what changes.
+    /// Returns the number of plain-CRIU baseline runs, if this case has that baseline. Plain CRIU uses no
+    /// link and is unaffected by the dirty rate.
     pub(crate) fn by_hand(self) -> Option<u32> {
         let measured = self.rate == Rate::Idle && self.link.is_none();
         measured.then_some(if self.mib <= 1024 { 10 } else { 3 })
     }
 
-    /// After which time no other move of it begins. A case that has all its moves in a few minutes has none.
+    /// Returns the time after which no more migrations start. Cases that finish all runs within minutes have
+    /// no budget.
     pub(crate) fn budget(self, budget: Duration) -> Option<Duration> {
         (self.link.is_some() || self.mib > 1024).then_some(budget)
     }
 
-    /// The design's bars.
+    /// Returns the design thresholds for this case.
     pub(crate) fn bars(self, soft_dirty: bool) -> Vec<Bar> {
         let name = self.name();
         let bar = |figure, most, story| Bar { figure, most, story };
@@ -113,7 +115,7 @@ impl Case {
         bars
     }
 
-    /// The most milliseconds that a client may wait.
+    /// Returns the maximum allowed downtime in milliseconds, by percentile.
     fn stalls(self) -> &'static [(&'static str, f64)] {
         match (self.mib, self.rate, self.link) {
             (16, Rate::Idle, None) => &[("p50", 60.0), ("p99", 150.0)],

@@ -1,4 +1,4 @@
-//! One more move, of which CRIU logs everything: what the dump and the restore are at.
+//! Profiles CRIU's dump and restore by running one extra migration with verbose logging.
 
 use super::scene::Scene;
 use super::steps::Steps;
@@ -9,10 +9,10 @@ use dray_e2e::criu_log::gaps;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-/// How many stretches of each log are told.
+/// Number of gaps (intervals between log lines) to print for each log.
 const TOLD: usize = 10;
 
-/// Moves it once more, and tells where CRIU's time went.
+/// Runs one extra migration and returns a report of where CRIU spent its time.
 pub(crate) fn one_more(scene: &mut Scene<'_>) -> Result<String> {
     let logs = scene.cluster.criu_logs();
     std::fs::create_dir(&logs).with_context(|| logs.display().to_string())?;
@@ -20,7 +20,7 @@ pub(crate) fn one_more(scene: &mut Scene<'_>) -> Result<String> {
     let mut steps = Steps::default();
     steps.add(&cost.migration);
     let mut story = format!(
-        "One more move, in which CRIU logs everything and so takes longer: stall {:.1} ms, freeze {:.1} ms\n{}\n",
+        "Extra migration with verbose CRIU logging (slower): downtime {:.1} ms, freeze {:.1} ms\n{}\n",
         millis(cost.stall_us),
         millis(cost.migration.freeze_us),
         steps.story()
@@ -33,13 +33,13 @@ pub(crate) fn one_more(scene: &mut Scene<'_>) -> Result<String> {
     Ok(story)
 }
 
-/// Copies a log from the only instance that has it to where it outlives the cluster.
+/// Copies a CRIU log from the one instance that has it to `target/bench/criu`, where it outlives the cluster.
 fn keep(logs: &Path, name: &str, case: &str) -> Result<PathBuf> {
     let dir = repository().join("target/bench/criu").join(case);
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     let instances = std::fs::read_dir(logs)?.collect::<std::io::Result<Vec<_>>>()?;
     let log = instances.iter().map(|instance| instance.path().join(name)).find(|path| path.exists());
-    let log = log.with_context(|| format!("no {name} below {}", logs.display()))?;
+    let log = log.with_context(|| format!("{name} not found under {}", logs.display()))?;
     let kept = dir.join(name);
     std::fs::copy(log, &kept).with_context(|| kept.display().to_string())?;
     Ok(kept)
@@ -49,7 +49,7 @@ fn told(log: &Path) -> Result<String> {
     let text = String::from_utf8_lossy(&std::fs::read(log)?).into_owned();
     let gaps = gaps(&text);
     let shown = log.canonicalize()?;
-    let mut story = format!("{}: the longest of {} stretches:\n", shown.display(), gaps.len());
+    let mut story = format!("{}: longest of {} gaps between log lines:\n", shown.display(), gaps.len());
     gaps.iter().take(TOLD).try_for_each(|gap| writeln!(story, "{gap}"))?;
     Ok(story)
 }

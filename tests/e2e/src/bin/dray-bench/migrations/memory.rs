@@ -1,35 +1,35 @@
-//! What our own processes have in memory.
+//! Memory usage of the node agents and shims.
 
 use anyhow::{Context, Result};
 use dray_e2e::cluster::Cluster;
 use dray_e2e::process;
 use std::fmt;
 
-/// One process, in MiB.
+/// Memory usage of one process, in MiB.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Memory {
     who: String,
-    /// All of it.
+    /// Total resident set size.
     pub(crate) resident: f64,
-    /// Heap and stacks: what it has for itself.
+    /// Private memory: heap and stacks.
     pub(crate) anonymous: f64,
-    /// Its program and libraries, of which there is one copy for all.
+    /// File-backed pages (binary and libraries), which all processes share.
     file: f64,
-    /// Memory that is shared with others, as pages that were received are.
+    /// Shared memory, such as pages received in a migration.
     shared: f64,
-    /// The most it has ever had.
+    /// Peak resident set size.
     peak: f64,
 }
 
 impl fmt::Display for Memory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Memory { who, resident, anonymous, file, shared, peak } = self;
-        write!(f, "{who}: {resident:.1} MiB: {anonymous:.1} anonymous, {file:.1} of files, ")?;
-        write!(f, "{shared:.1} shared; at most {peak:.1}")
+        write!(f, "{who}: {resident:.1} MiB: {anonymous:.1} anonymous, {file:.1} file-backed, ")?;
+        write!(f, "{shared:.1} shared; peak {peak:.1}")
     }
 }
 
-/// All agents, and all shims.
+/// Memory usage of all agents and shims in a cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Processes {
     agents: Vec<Memory>,
@@ -37,7 +37,7 @@ pub(crate) struct Processes {
 }
 
 impl Processes {
-    /// Looks at a cluster's.
+    /// Reads the current memory usage of a cluster's agents and shims.
     pub(crate) fn of(cluster: &Cluster) -> Result<Processes> {
         let agent = |node: String| look(cluster.pid(&node)?, &format!("agent of {node}"));
         let below = |argument: &String| argument.starts_with(&*cluster.dir().to_string_lossy());
@@ -51,17 +51,17 @@ impl Processes {
         })
     }
 
-    /// The largest agent.
+    /// Returns the largest resident set size among the agents.
     pub(crate) fn agent_mib(&self) -> f64 {
         self.agents.iter().map(|agent| agent.resident).fold(0.0, f64::max)
     }
 
-    /// What the largest shim has for itself.
+    /// Returns the largest anonymous memory size among the shims.
     pub(crate) fn shim_mib(&self) -> f64 {
         self.shims.iter().map(|shim| shim.anonymous).fold(0.0, f64::max)
     }
 
-    /// All of them, one a line.
+    /// Formats the memory usage, one line per process.
     pub(crate) fn story(&self) -> String {
         self.agents.iter().chain(&self.shims).map(|process| format!("  {process}\n")).collect()
     }
@@ -70,10 +70,10 @@ impl Processes {
 fn look(pid: i32, who: &str) -> Result<Memory> {
     let path = format!("/proc/{pid}/status");
     let text = std::fs::read_to_string(&path).context(path)?;
-    parse(&text, who).with_context(|| format!("what {who} has in memory"))
+    parse(&text, who).with_context(|| format!("failed to parse the memory usage of {who}"))
 }
 
-/// Reads proc_pid_status(5).
+/// Parses the format of proc_pid_status(5).
 fn parse(status: &str, who: &str) -> Option<Memory> {
     let mib = |key: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(key))?;
@@ -98,7 +98,7 @@ mod tests {
         let status =
             "VmHWM:\t 4096 kB\nVmRSS:\t 3072 kB\nRssAnon:\t 1024 kB\nRssFile:\t 2048 kB\nRssShmem:\t 0 kB\n";
         let memory = parse(status, "x").unwrap();
-        let told = "x: 3.0 MiB: 1.0 anonymous, 2.0 of files, 0.0 shared; at most 4.0";
+        let told = "x: 3.0 MiB: 1.0 anonymous, 2.0 file-backed, 0.0 shared; peak 4.0";
         assert_eq!(memory.to_string(), told);
         assert_eq!(parse("VmRSS:\t 3072 kB\n", "x"), None);
     }

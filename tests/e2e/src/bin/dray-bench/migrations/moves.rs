@@ -1,4 +1,4 @@
-//! What the moves of one case cost.
+//! Samples collected from the migrations of one benchmark case.
 
 use super::memory::Processes;
 use super::scene::{Cost, Scene};
@@ -8,28 +8,28 @@ use anyhow::Result;
 use dray_e2e::link::bytes_per_second;
 use std::time::{Duration, Instant};
 
-/// How many moves are told one by one.
+/// Number of worst migrations to print individually.
 const TOLD: usize = 5;
 
-/// What each migration cost; times in milliseconds.
+/// Measurements with one sample per migration. Times are in milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Moves {
     pub(crate) stalls: Vec<f64>,
     pub(crate) freezes: Vec<f64>,
-    /// Each stall without its own freeze.
+    /// Downtime minus freeze time of each migration.
     pub(crate) stalls_over_freezes: Vec<f64>,
     pub(crate) totals: Vec<f64>,
     pub(crate) sent_by_memory: Vec<f64>,
     pub(crate) throughput_by_link: Vec<f64>,
     pub(crate) steps: Steps,
-    /// Changed pages were found by soft-dirty bits.
+    /// Whether dirty pages were tracked with soft-dirty bits.
     pub(crate) soft_dirty: bool,
-    /// After all migrations.
+    /// Memory usage of agents and shims after the last migration.
     pub(crate) processes: Processes,
 }
 
 impl Moves {
-    /// Moves it so often, or until a budget is used up.
+    /// Runs `runs` migrations, or fewer if the time budget runs out.
     pub(crate) fn measure(scene: &mut Scene<'_>, runs: u32, budget: Option<Duration>) -> Result<Moves> {
         let (mut moves, began) = (Moves::default(), Instant::now());
         for _ in 0..runs {
@@ -57,12 +57,12 @@ impl Moves {
         self.soft_dirty = migration.terms.engine == "softDirty";
     }
 
-    /// The moves whose stall was longest beside their freeze.
+    /// Formats the migrations whose downtime exceeded their freeze time the most.
     pub(crate) fn worst_pairs(&self) -> String {
         let mut pairs: Vec<_> = self.stalls.iter().zip(&self.freezes).collect();
         pairs.sort_by(|(a, b), (c, d)| (*c - *d).total_cmp(&(*a - *b)));
         let line = |(stall, freeze): &(&f64, &f64)| {
-            format!("  stall {stall:.1} ms, freeze {freeze:.1} ms: {:.1} ms more\n", *stall - *freeze)
+            format!("  downtime {stall:.1} ms, freeze {freeze:.1} ms: {:.1} ms more\n", *stall - *freeze)
         };
         pairs.iter().take(TOLD).map(line).collect()
     }
@@ -81,6 +81,6 @@ mod tests {
     fn the_worst_pair_is_not_that_of_the_longest_stall() {
         let moves = Moves { stalls: vec![90.0, 60.0], freezes: vec![85.0, 20.0], ..Moves::default() };
         let first = moves.worst_pairs().lines().next().map(str::to_owned);
-        assert_eq!(first.as_deref(), Some("  stall 60.0 ms, freeze 20.0 ms: 40.0 ms more"));
+        assert_eq!(first.as_deref(), Some("  downtime 60.0 ms, freeze 20.0 ms: 40.0 ms more"));
     }
 }

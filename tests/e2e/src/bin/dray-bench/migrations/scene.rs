@@ -1,4 +1,4 @@
-//! One program under a client, moved there and back.
+//! Benchmark fixture: one application under client load, migrated back and forth between two nodes.
 
 use super::case::Case;
 use anyhow::{Context, Result, ensure};
@@ -11,43 +11,43 @@ use dray_e2e::wait;
 use std::time::Duration;
 
 const PATIENT: Duration = Duration::from_secs(30);
-/// A migration of the largest program over the slowest link ends before this.
+/// Upper bound for migrating the largest case over the slowest link.
 const LIMIT: Duration = Duration::from_secs(600);
-/// What the program needs besides the memory that is measured.
+/// Memory that the application needs in addition to the measured size.
 const MARGIN_MIB: u64 = 96;
 
-/// The program, its client, and the two nodes between which it goes.
+/// The application, its client, and the two nodes it is migrated between.
 pub(crate) struct Scene<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) case: Case,
-    /// Where it goes next, and where it is.
+    /// The next target node, then the current node.
     ends: [String; 2],
     client: Counting,
     load: Load,
 }
 
-/// What one move cost, in microseconds.
+/// Timings of one migration, in microseconds.
 pub(crate) struct Cost {
     pub(crate) migration: Migration,
-    /// The longest the client waited.
+    /// Downtime: the client's longest wait for a reply.
     pub(crate) stall_us: u64,
-    /// From the request to the end.
+    /// Time from the migration request to completion.
     pub(crate) total_us: u64,
 }
 
 impl Scene<'_> {
-    /// Starts the program and its client.
+    /// Starts the application and its client.
     pub(crate) fn begin(cluster: &Cluster, case: Case) -> Result<Scene<'_>> {
         cluster.apply(&manifest(case))?;
         let home = cluster.running("load-0")?.node;
         let mut others = cluster.node_names().into_iter().filter(|node| *node != home);
-        let (away, watcher) = (others.next().context("a second node")?, others.next().context("a third")?);
+        let (away, watcher) = (others.next().context("cluster needs a second node")?, others.next().context("cluster needs a third node")?);
         let load = cluster.load("load-0", &watcher)?;
         let client = cluster.count("load-0", &watcher)?;
         Ok(Scene { cluster, case, ends: [away, home], client, load })
     }
 
-    /// Moves it to the other node.
+    /// Migrates the application to the other node.
     pub(crate) fn move_once(&mut self) -> Result<Cost> {
         let from_us = now_us();
         let migration = moved(self.cluster, &self.ends[0])?;
@@ -58,11 +58,11 @@ impl Scene<'_> {
         Ok(Cost { migration, stall_us, total_us: until_us.saturating_sub(from_us) })
     }
 
-    /// Everything that the program and its client know of themselves must be right.
+    /// Runs the application's self-check, stops the client and fails if it saw errors.
     pub(crate) fn end(mut self) -> Result<()> {
-        self.load.check().context("after all migrations")?;
+        self.load.check().context("self-check failed after the last migration")?;
         let tally = self.client.stop();
-        ensure!(tally.errors.is_empty(), "the client saw errors: {:?}", tally.errors);
+        ensure!(tally.errors.is_empty(), "client saw errors: {:?}", tally.errors);
         Ok(())
     }
 }
@@ -73,8 +73,8 @@ fn manifest(case: Case) -> String {
     load("load", 1, &arguments, u64::from(case.mib) + MARGIN_MIB, "{ timeout: 5m }")
 }
 
-/// Moves it as soon as it may be moved: the memory of the last move may still be on its way. One process follows it to
-/// its end; to look again and again would take the processors from what is measured.
+/// Migrates the task, retrying while the previous migration is still transferring memory. Uses a single
+/// `--wait` process, because polling would take CPU time from the measurement.
 fn moved(cluster: &Cluster, target: &str) -> Result<Migration> {
     let known: Vec<String> = cluster.migrations()?.into_iter().map(|migration| migration.name).collect();
     let migration = wait::until("the migration to be accepted", LIMIT, || {
@@ -82,6 +82,6 @@ fn moved(cluster: &Cluster, target: &str) -> Result<Migration> {
         let new = cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
         if new.is_some() { Ok(new) } else { followed.map(|_| None) }
     })?;
-    ensure!(migration.phase == "cleaned", "{}: {}", migration.phase, migration.failure);
+    ensure!(migration.phase == "cleaned", "migration ended in phase {}: {}", migration.phase, migration.failure);
     Ok(migration)
 }

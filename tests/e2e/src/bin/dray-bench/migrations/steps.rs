@@ -1,10 +1,10 @@
-//! How long each step of the moves took, on both sides.
+//! Durations of the individual migration steps on source and target.
 
 use crate::report::{median, millis};
 use dray_e2e::view::Migration;
 use std::collections::BTreeMap;
 
-/// Milliseconds by side and name, in the order in which they begin.
+/// Step durations in milliseconds, keyed by side and step name, in start order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Steps {
     took: BTreeMap<String, Vec<f64>>,
@@ -24,13 +24,13 @@ impl Steps {
         }
     }
 
-    /// The median of each.
+    /// Formats the median duration of each step.
     pub(crate) fn story(&self) -> String {
         let line = |name: &String| format!("  {name:<28} {:>9.1} ms\n", self.median(name));
         self.order.iter().map(line).collect()
     }
 
-    /// The medians beside those of another case, and by how much they differ.
+    /// Formats each step's median next to that of another case, with the difference.
     pub(crate) fn beside(&self, other: &Steps) -> String {
         let line = |name: &String| {
             let (own, others) = (self.median(name), other.median(name));

@@ -1,5 +1,5 @@
-//! Dray, podman and Docker behind the same two commands. All reach the registry over the cluster's wire. Only Dray's containers
-//! get a network, which is in the others' favour.
+//! A common run/remove interface for Dray, podman and Docker. All three reach the registry over the cluster's
+//! underlay. Only Dray's containers get a network, which favors the other two.
 
 use crate::peers::LIMITS;
 use anyhow::{Result, ensure};
@@ -13,11 +13,11 @@ use std::time::Duration;
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A program that pulls and runs images.
+/// A container engine that pulls and runs images.
 pub(super) struct Engine {
-    /// The directory with the engine's images.
+    /// The engine's image store directory.
     pub(super) store: PathBuf,
-    /// What each of its command lines begins with.
+    /// Prefix of every engine command line.
     command: String,
     run_options: String,
     netns: PathBuf,
@@ -50,7 +50,7 @@ impl Engine {
         let socket = format!("-H unix://{}/socket", dir.display());
         let mut engine =
             Engine::new(cluster, dir.join("docker"), format!("docker {socket}"), "--network none".into())?;
-        // Docker needs a cgroup tree of one version, and gets it in a mount namespace of its own.
+        // Docker needs a pure cgroup v1 or v2 tree, so mount one in a private mount namespace.
         let script = format!(
             "umount -R /sys/fs/cgroup; mount -t cgroup2 cgroup2 /sys/fs/cgroup
             exec dockerd {socket} --data-root {0}/docker --exec-root {0}/exec --pidfile {0}/pid --bridge none --iptables=false \
@@ -61,7 +61,7 @@ impl Engine {
         let mut daemon = Command::new("unshare");
         daemon.args(["--mount", "sh", "-c", &script]).stdout(Stdio::null()).stderr(Stdio::null());
         engine.daemon = Some(inside(&engine.netns, || Ok(daemon.spawn()?))?);
-        wait::settled("dockerd to answer", ENGINE_TIMEOUT, || engine.call("version"))?;
+        wait::settled("dockerd to respond", ENGINE_TIMEOUT, || engine.call("version"))?;
         Ok(engine)
     }
 
@@ -69,18 +69,18 @@ impl Engine {
         Ok(Engine { store, command, run_options, netns: cluster.netns("scheduler-1")?, daemon: None })
     }
 
-    /// Runs a container that ends at once. Its image is pulled if it isn't there.
+    /// Runs a container that exits immediately, pulling its image if not present.
     pub(super) fn run(&self, image: &str) -> Result<()> {
         self.call(&format!("run --rm {} {image} true", self.run_options))
     }
 
-    /// Removes the only image, and waits until its layers are gone.
+    /// Removes the engine's only image, and waits until its layers are deleted.
     pub(super) fn remove(&self, image: &str) -> Result<()> {
         wait::settled("the image to be unused", ENGINE_TIMEOUT, || self.call(&format!("image rm {image}")))?;
         wait::settled("the layers to be removed", ENGINE_TIMEOUT, || {
-            // The first files of the layers have these names.
+            // These names match the first files of each layer.
             let left = sh(&self.store, "find . -name busybox -o -name 'aa??' | head -1")?;
-            ensure!(left.is_empty(), "there is still {left}");
+            ensure!(left.is_empty(), "layer file {left} still exists");
             Ok(())
         })
     }
@@ -93,7 +93,7 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         if let Some(daemon) = &mut self.daemon {
-            // The daemon may have ended by itself.
+            // The daemon may already have exited.
             let _ = kill_process(Pid::from_child(daemon), Signal::TERM);
             let _ = daemon.wait();
         }
